@@ -11,8 +11,11 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-#define STEP_BYTES 65536
-#define JOIN_BELOW_BYTES 16384
+/* records.py explains these. */
+#define STEP_BYTES 16384
+#define READ_BYTES 65536
+#define WRITE_BYTES 131072
+#define OVERHEAD_SHARE 32
 #define STEPS_MAX 16 /* per system call */
 
 typedef struct {
@@ -83,14 +86,13 @@ static Py_ssize_t encrypt_step(RecordLayer *layer, Plaintext *text)
         if (PyObject_GetBuffer(PyTuple_GET_ITEM(text->parts, text->index), &part, PyBUF_SIMPLE))
             return -1;
         Py_ssize_t left = part.len - text->offset;
-        if (left >= JOIN_BELOW_BYTES && !used) {
-            Py_ssize_t length = Py_MIN(left, STEP_BYTES);
-            int failed = pass_bytes(layer->encrypt, (const uint8_t *)part.buf + text->offset, length);
+        if (left >= STEP_BYTES && !used) {
+            int failed = pass_bytes(layer->encrypt, (const uint8_t *)part.buf + text->offset, STEP_BYTES);
             PyBuffer_Release(&part);
-            text->offset += length;
-            return failed ? -1 : length;
+            text->offset += STEP_BYTES;
+            return failed ? -1 : STEP_BYTES;
         }
-        int is_joined = left < JOIN_BELOW_BYTES && used + left <= STEP_BYTES;
+        int is_joined = used + left <= STEP_BYTES;
         if (is_joined && left > 0) {
             memcpy(joined + used, (const uint8_t *)part.buf + text->offset, left);
             used += left;
@@ -107,7 +109,7 @@ static Py_ssize_t encrypt_step(RecordLayer *layer, Plaintext *text)
 /* Encrypt steps until the batch is full or the plaintext ends. Returns -1 on error. */
 static int fill_batch(RecordLayer *layer, Plaintext *text, Batch *batch)
 {
-    while (batch->plain_bytes <= STEP_BYTES && batch->count < STEPS_MAX) {
+    while (batch->plain_bytes < WRITE_BYTES && batch->count < STEPS_MAX) {
         Py_ssize_t length = encrypt_step(layer, text), encrypted;
         if (length <= 0)
             return (int)length;
@@ -232,15 +234,17 @@ static PyObject *receive_into(RecordLayer *layer, int descriptor, const Py_buffe
 {
     if (!encrypted->len || encrypted->len > decrypted->len - TLS_RECORD_BYTES_MAX)
         return PyErr_Format(PyExc_ValueError, "the buffers are too small");
-    Py_ssize_t total = 0, size = 0, length = STEP_BYTES;
-    while (length == STEP_BYTES && total < encrypted->len && total - total / 32 - size <= TLS_RECORD_BYTES_MAX) {
-        length = layer->has_ended ? 0 : read(descriptor, encrypted->buf, Py_MIN(encrypted->len - total, STEP_BYTES));
+    Py_ssize_t total = 0, size = 0, length = READ_BYTES;
+    while (length == READ_BYTES && total < encrypted->len && total - total / OVERHEAD_SHARE - size <= TLS_RECORD_BYTES_MAX) {
+        length = layer->has_ended ? 0 : read(descriptor, encrypted->buf, Py_MIN(encrypted->len - total, READ_BYTES));
         if (length < 0 && !total)
             return would_block(errno) ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
         if (length <= 0)
             break;
-        if (pass_bytes(layer->put_incoming, encrypted->buf, length) || decrypt_pending(layer, decrypted, &size))
-            return NULL;
+        for (Py_ssize_t at = 0; at < length && !layer->has_ended; at += STEP_BYTES)
+            if (pass_bytes(layer->put_incoming, (const uint8_t *)encrypted->buf + at, Py_MIN(length - at, STEP_BYTES))
+                || decrypt_pending(layer, decrypted, &size))
+                return NULL;
         total += length;
     }
     if (!total || layer->has_ended)

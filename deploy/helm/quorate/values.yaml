@@ -28,7 +28,7 @@ brokers:
     className: ""
   # Enough memory for every table at its default limit. docs/guides/sizing.md has the formula.
   resources:
-    requests: {cpu: "1", memory: 6400Mi}
+    requests: {cpu: "1", memory: 6Gi}
   # A stopping broker waits for its clients and for the quorum. This must be longer than that wait.
   terminationGracePeriodSeconds: 90
 
@@ -38,7 +38,7 @@ nameServers:
     size: 1Gi
     className: ""
   resources:
-    requests: {cpu: 100m, memory: 1792Mi}
+    requests: {cpu: 100m, memory: 1600Mi}
 
 groupAddress:
   # haproxy: each group's Service leads to HAProxy pods, which prefer the leader and fall back to any member.

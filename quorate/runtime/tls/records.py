@@ -10,7 +10,7 @@ import os
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -22,10 +22,15 @@ from quorate.runtime.platforms import IS_POSIX
 
 HEADER_BYTES: Final = 5
 RECORD_BYTES_MAX: Final = HEADER_BYTES + 16_384 + 2_048
-_STEP_BYTES: Final = 65_536
+_STEP_BYTES: Final = 16_384
 """The most bytes that OpenSSL gets at once. Its buffers never shrink, so this bounds the memory of a connection."""
-_JOIN_BELOW_BYTES: Final = 16_384
-"""Smaller buffers are joined before they are encrypted, because each call to OpenSSL begins a new record."""
+_READ_BYTES: Final = 65_536
+_WRITE_BYTES: Final = 131_072
+_OVERHEAD_SHARE: Final = 32
+"""A call stops reading once more than this part of the bytes have yielded no data.
+
+A record without data, such as a key update, can cost as much as 30 KiB of data.
+"""
 _REPLY_BYTES_MAX: Final = 4096
 
 
@@ -69,7 +74,7 @@ class PythonRecordLayer:
             self._tls.write(step)
             records.append(self._outgoing.read())
             size += len(step)
-            if size > _STEP_BYTES or taken + size == total:
+            if size >= _WRITE_BYTES or taken + size == total:
                 sent = _write(descriptor, records)
                 if sent < sum(map(len, records)):
                     self._unsent, self._unreported = memoryview(b"".join(records))[sent:], size
@@ -93,11 +98,14 @@ class PythonRecordLayer:
         """
         if not 0 < len(encrypted) <= len(decrypted) - RECORD_BYTES_MAX:
             raise ValueError("the buffers are too small")
-        total, size, length = 0, 0, _STEP_BYTES
-        # A record without data, such as a key update, can cost as much as 30 KiB of data. So many of them end the call.
-        while length == _STEP_BYTES and total < len(encrypted) and total - total // 32 - size <= RECORD_BYTES_MAX:
+        total, size, length = 0, 0, _READ_BYTES
+        while (
+            length == _READ_BYTES
+            and total < len(encrypted)
+            and total - total // _OVERHEAD_SHARE - size <= RECORD_BYTES_MAX
+        ):
             try:
-                length = 0 if self.has_ended else _read(descriptor, encrypted[total : total + _STEP_BYTES])
+                length = 0 if self.has_ended else _read(descriptor, encrypted[total : total + _READ_BYTES])
             except OSError as error:
                 if total:
                     break
@@ -106,20 +114,25 @@ class PythonRecordLayer:
                 raise
             if not length and not total:
                 return 0
-            self._incoming.write(encrypted[total : total + length])
+            for step in _steps([encrypted[total : total + length]], 0):
+                size += self._decrypt(step, decrypted[size:])
+                if self.has_ended:
+                    return size
             total += length
-            try:
-                while self._incoming.pending:
-                    count: int = self._tls.read(RECORD_BYTES_MAX, decrypted[size:])  # type: ignore[assignment]
-                    if not count:
-                        self.has_ended = True
-                        return size
-                    size += count
-            except ssl.SSLWantReadError:
-                continue
         if self._outgoing.pending:
             self._check_replies()
         return size or None
+
+    def _decrypt(self, data: Buffer, decrypted: memoryview) -> int:
+        """Decrypt the records that `data` completes, and return the number of their bytes."""
+        self._incoming.write(data)
+        size = 0
+        with suppress(ssl.SSLWantReadError):
+            while self._incoming.pending and not self.has_ended:
+                count: int = self._tls.read(RECORD_BYTES_MAX, decrypted[size:])  # type: ignore[assignment]
+                self.has_ended = not count
+                size += count
+        return size
 
 
 def record_layer(tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, peer: str) -> PythonRecordLayer:
@@ -170,20 +183,19 @@ def _write(descriptor: int, records: Sequence[Buffer]) -> int:
 
 
 def _steps(parts: Sequence[Buffer], skip: int) -> Iterator[Buffer]:
-    """Yield the bytes of `parts` after the first `skip`, in pieces of at most _STEP_BYTES. Small parts are joined."""
+    """Yield the bytes of `parts` after the first `skip`, in pieces of at most _STEP_BYTES.
+
+    Small parts are joined, because each call to OpenSSL begins a new record.
+    """
     small = bytearray()
     for part in parts:
-        if skip:
-            part, skip = memoryview(part)[skip:], max(0, skip - len(part))
-        is_small = len(part) < _JOIN_BELOW_BYTES
-        if small and (not is_small or len(small) + len(part) > _STEP_BYTES):
+        view, skip = memoryview(part)[skip:], max(0, skip - len(part))
+        if small and len(small) + len(view) > _STEP_BYTES:
             yield small
             small = bytearray()
-        if is_small:
-            small += part
-            continue
-        view = memoryview(part)
-        for start in range(0, len(view), _STEP_BYTES):
-            yield view[start : start + _STEP_BYTES]
+        while len(view) >= _STEP_BYTES:
+            yield view[:_STEP_BYTES]
+            view = view[_STEP_BYTES:]
+        small += view
     if small:
         yield small

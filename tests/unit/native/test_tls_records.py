@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -50,6 +51,28 @@ def test_a_read_ends_after_one_step_of_records_with_little_data(ends) -> None:
     client.socket.sendall(client.outgoing.read())
     sizes = [len(data) for data in iter(lambda: server.receive(200_000), None)]
     assert sum(sizes) == 6_000 and max(sizes) < 3_000
+
+
+def test_openssl_never_holds_more_than_one_record(ends) -> None:
+    client, server = ends
+    client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+    held = []
+
+    def watched(end: End):
+        def read(*arguments):
+            held.append(end.incoming.pending)
+            return end.tls.read(*arguments)
+
+        def write(data):
+            end.tls.write(data)
+            held.append(end.outgoing.pending)
+
+        tls = SimpleNamespace(read=read, write=write)
+        return tls_records.record_layer(tls, end.incoming, end.outgoing, "the peer")
+
+    client.records, server.records = watched(client), watched(server)
+    assert client.send(bytes(100_000), *[bytes(5_000)] * 10) == len(server.receive(200_000)) == 150_000
+    assert 16_384 <= max(held) <= RECORD_BYTES_MAX
 
 
 @pytest.mark.parametrize("send_buffer", [4096, 1 << 20])
