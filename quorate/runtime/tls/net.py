@@ -209,28 +209,39 @@ class WarningLog(Protocol):
 
 
 class _NewestFirst:
-    """Lets one task pass per event loop iteration. The newest goes first, so that it never waits out a flood."""
+    """Lets one task pass per event loop iteration.
+
+    Hosts take turns, and a host's newest task goes first, so that it never waits out a flood.
+    """
 
     def __init__(self) -> None:
-        self._waiting: dict[trio.Event, None] = {}
+        self._waiting: dict[str, dict[trio.Event, None]] = {}
         self._is_taken = False
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_turn(self, host: str) -> None:
         turn = trio.Event()
         if self._is_taken:
-            self._waiting[turn] = None
+            self._waiting.setdefault(host, {})[turn] = None
         else:
             self._is_taken = True
             turn.set()
         try:
             await turn.wait()
         finally:
-            if not turn.is_set():
-                del self._waiting[turn]
-            elif self._waiting:
-                self._waiting.popitem()[0].set()
+            if turn.is_set():
+                self._pass_on()
             else:
-                self._is_taken = False
+                del self._waiting[host][turn]
+                if not self._waiting[host]:
+                    del self._waiting[host]
+
+    def _pass_on(self) -> None:
+        self._is_taken = bool(self._waiting)
+        if self._is_taken:
+            turns = self._waiting.pop(host := next(iter(self._waiting)))
+            turns.popitem()[0].set()
+            if turns:
+                self._waiting[host] = turns
 
 
 class Acceptor:
@@ -252,8 +263,9 @@ class Acceptor:
         with trio.move_on_after(HANDSHAKE_S_MAX):
             with suppress(trio.BrokenResourceError):  # the handshake reports it
                 await peek_record(plain)  # until then, the connection needs no memory in OpenSSL
-            await self._starts.wait_for_turn()
-            with self._handshakes.hold():
+            await self._starts.wait_for_turn(plain.peer[0])
+            with self._handshakes.hold() as slot:
+                slot.user = lambda: plain.peer[0]
                 secure.channel_binding = binding
                 try:
                     return await secure.handshake(context, None, self._steps)

@@ -315,12 +315,29 @@ async def test_incomplete_hellos_take_no_slot(certificates: Certificates, monkey
             stream.abort()
 
 
+async def test_hosts_take_turns_to_start_a_handshake() -> None:
+    starts, order = tls._NewestFirst(), []
+
+    async def start(host: str) -> None:
+        await starts.wait_for_turn(host)
+        order.append(host)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(30):
+            for _ in range(10):
+                nursery.start_soon(start, "flooding")
+            await trio.lowlevel.checkpoint()
+            if number == 3:
+                nursery.start_soon(start, "other")
+    assert len(order) == 301 and order.index("other") < 10
+
+
 async def test_the_newest_hello_is_served_first() -> None:
     starts, order = tls._NewestFirst(), []
 
     async def start(number: int, task_status: Any) -> None:
         task_status.started()
-        await starts.wait_for_turn()
+        await starts.wait_for_turn("host")
         order.append(number)
 
     async with trio.open_nursery() as nursery:
