@@ -337,7 +337,9 @@ class Front:
     def ask_leader(self, rpc: Rpc, body: bytes, timeout_s: float, deliver: Deliver) -> None:
         # The leader would take a proxied client's call for its session.
         call = RelayedCall(rpc.method, msgspec.structs.replace(rpc.sender, is_proxied=False), body, timeout_s, True)
-        self.forwarder.submit(RelayedRpc(self, call, self._clock.monotonic() + timeout_s, deliver))
+        asking = RelayedRpc(self, call, self._clock.monotonic() + timeout_s, deliver)
+        asking.principal = rpc.principal
+        self.forwarder.submit(asking)
 
     def takes_sends(self, broker_name: str) -> bool:
         return self._other_groups.takes_sends(broker_name)

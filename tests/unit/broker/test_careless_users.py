@@ -25,6 +25,7 @@ from broker.consume.long_poll import LongPollTable, Parked
 from broker.consume.pop_waits import Waiting
 from broker.consume.sessions import Event, Report, SessionTable, _encode
 from broker.consume.subscriptions import Subscription, waiting_slots
+from broker.grpc.forward import LeaderForwarder
 from broker.grpc.incoming import read_send
 from broker.grpc.send import SendHandler
 from broker.jobs import JOBS_MAX, Jobs
@@ -76,7 +77,15 @@ from tests.support.broker.secured import (
 )
 from tests.support.env import wait_until
 from tests.support.grpc.client import GrpcError
-from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, receive_request, send_request, status_in
+from tests.support.grpc.rig import (
+    NAME_SERVER,
+    grpc_rig,
+    headers_of,
+    open_telemetry,
+    receive_request,
+    send_request,
+    status_in,
+)
 
 
 def serving_only(user: str) -> Any:
@@ -397,6 +406,22 @@ async def test_grpc_sends_beyond_a_users_window_wait_at_the_follower(tmp_path: P
         rig.broker().loop.flush_responses()
         offsets = [(await each.responses())[0].entries[0].offset for each in calls]
         assert offsets == list(range(20))
+
+
+async def test_a_follower_forwards_settings_within_their_users_window(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 2 * LARGE_BYTES)
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        client = await rig.connect(rig.follower, headers_of("root"))
+        sizes, send = [], LeaderForwarder._send
+
+        def count(forwarder: LeaderForwarder, leader: str, bundle: list[Any]) -> bool:
+            sizes.append(len(forwarder.backlog.in_flight) + len(bundle))
+            return send(forwarder, leader, bundle)
+
+        with patch.object(LeaderForwarder, "_send", count):
+            for stream in [open_telemetry(client, T, G) for _ in range(4)]:
+                assert (await stream.receive()).HasField("settings")
+        assert max(sizes) == 2
 
 
 async def test_a_name_server_keeps_the_order_of_a_message_groups_pipelined_sends(tmp_path: Path) -> None:
