@@ -1,4 +1,4 @@
-"""Applies the rule of `quorate.access.shares` to the tables of a broker."""
+"""Applies the rule of `quorate.runtime.shares` to the tables of a broker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from quorate._limits import RESERVE_PERCENT
 from quorate.access.control import Principal
-from quorate.access.shares import Shares
+from quorate.runtime.shares import Shares
 
 __all__ = ["KeyedShares", "ReaderShares", "RecentRows", "Reserve", "Shares", "user_of"]
 

@@ -37,7 +37,6 @@ from quorate._limits import (
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind, User
-from quorate.access.shares import Shares
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import CONFIRM, RECEIVE
 from quorate.grpc.clients import traits_of
@@ -56,6 +55,7 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S, USER_WAKEUPS_MAX, TimeSli
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
+from quorate.runtime.shares import Shares
 
 TIMEOUT_S: Final = 5.0
 """The longest time that a call waits for brokers, even if its deadline is later."""

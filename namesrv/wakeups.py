@@ -14,9 +14,9 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from quorate.access.shares import Shares
 from quorate.remoting.time_slices import USER_WAKEUPS_MAX, TimeSlices
 from quorate.runtime.env import Clock
+from quorate.runtime.shares import Shares
 
 AWAKE_MAX: Final = 4 * USER_WAKEUPS_MAX
 """The most tasks of one user that are awake and await their turn. `TimeSlices` resumes a quarter of them at once."""

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.access.shares import Shares
 from quorate.access.windows import is_full
+from quorate.runtime.shares import Shares
 
 SENDS_MAX: Final = 768
 """Maximum number of one user's requests that a follower may have forwarded without the leader's confirmation."""

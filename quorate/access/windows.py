@@ -11,8 +11,8 @@ from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
 from quorate._limits import FORWARDED_BYTES, FORWARDED_POLL_BYTES
-from quorate.access.shares import Shares
 from quorate.access.token_buckets import Rate
+from quorate.runtime.shares import Shares
 
 T = TypeVar("T", bound=Hashable)
 LARGE_BYTES: Final = 2_048

@@ -7,11 +7,11 @@ of a server's outboxes.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, Protocol
 
 from quorate.runtime.env import Buffer
+from quorate.runtime.shares import Shares
 from quorate.runtime.slots import SMALL_SHARE
 
 STORED_STEP_BYTES: Final = 131_072
@@ -151,26 +151,29 @@ class Backlog:
     text with which connections are closed, with a placeholder for the total number of bytes.
     """
 
-    __slots__ = ("_by_user", "_bytes_max", "_held", "_reason", "nbytes")
+    __slots__ = ("_bytes", "_bytes_max", "_held", "_reason")
 
     def __init__(self, bytes_max: int, reason: str = "peer does not read, and {} bytes wait for such peers") -> None:
         self._bytes_max = bytes_max
         self._reason = reason
         self._held: dict[SlowConnection, tuple[int, float, str]] = {}
         """Maps each connection to (unsent bytes, time when its peer last read, user), with the oldest time first."""
-        self._by_user: Counter[str] = Counter()
-        self.nbytes = 0
+        self._bytes = Shares()
+
+    @property
+    def nbytes(self) -> int:
+        return self._bytes.total
 
     @property
     def share(self) -> int:
         """The current limit on unsent response bytes per client. Above it, the server stops reading that client's
         requests."""
-        return max(0, self._bytes_max - self.nbytes) // SHARES
+        return max(0, self._bytes_max - self._bytes.total) // SHARES
 
     @property
     def is_small(self) -> bool:
         """Whether the server has so little unsent data that it can afford to load large responses into memory."""
-        return self.nbytes < EAGER_BYTES
+        return self._bytes.total < EAGER_BYTES
 
     def hold(self, connection: SlowConnection, nbytes: int, now: float, *, made_progress: bool, user: str = "") -> None:
         """Record that a connection has `nbytes` of unsent data.
@@ -183,23 +186,17 @@ class Backlog:
             self._held.pop(connection, None)
             since = now
         self._held[connection] = nbytes, since, user
-        self._count(former, -before)
-        self._count(user, nbytes)
+        self._bytes.add(former, -before)
+        self._bytes.add(user, nbytes)
         while self.nbytes > self._bytes_max:
             little = self._bytes_max // SMALL_SHARE
-            large = (each for each, row in self._held.items() if self._by_user[row[2]] > little)
+            large = (each for each, row in self._held.items() if self._bytes.by_user.get(row[2], 0) > little)
             next(large, next(iter(self._held))).close(self._reason.format(self.nbytes))
-
-    def _count(self, user: str, nbytes: int) -> None:
-        self.nbytes += nbytes
-        self._by_user[user] += nbytes
-        if not self._by_user[user]:
-            del self._by_user[user]
 
     def release(self, connection: SlowConnection) -> None:
         """Stop tracking a connection that has sent all its data or has closed."""
         if (row := self._held.pop(connection, None)) is not None:
-            self._count(row[2], -row[0])
+            self._bytes.add(row[2], -row[0])
 
     def reading_since(self, moment: float) -> Iterator[tuple[Any, int]]:
         """Yield the connections that have not been stalled since `moment`, each with its unsent bytes."""

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol
-from weakref import WeakValueDictionary
 
-import trio
-
-from quorate._limits import HEADER_BYTES, POSTPONED_BYTES, UNAUTHENTICATED_HEADER_BYTES
+from quorate._limits import HEADER_BYTES, UNAUTHENTICATED_HEADER_BYTES
 from quorate.remoting.connection import NEW_BYTES, Connection, Log
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, RefusedFrame
 from quorate.remoting.outbox import Backlog
+from quorate.remoting.postponed import Postponed
 from quorate.remoting.time_slices import TimeSlices, give_way
 from quorate.runtime.env import Buffer, Clock
 
@@ -27,11 +24,6 @@ UNPARSED_FROM_BYTES: Final = 8192
 UNCOUNTED_BYTES: Final = 8192
 """An authenticated connection may hold this much without the cost of being counted in the server's memory budget."""
 _FRAME_OVERHEAD_BYTES: Final = 160
-_SPARED_SHARE: Final = 64
-_ADMITTED_S: Final = 1.0
-_PROGRESS_BYTES: Final = 1_024
-_ADMITTED_WEIGHT: Final = 4
-"""Admitted frames fill only a quarter of the room, because those that still wait are unfinished too."""
 
 type Unparsed = tuple[Connection, memoryview, int]
 """A connection, bytes that it has received, and the position in them of the first frame that is not handled yet."""
@@ -69,71 +61,6 @@ class FrameHandler(Protocol):
 
     def on_close(self, connection: Connection) -> None:
         """Called exactly once when a connection closes. `connection.closed_reason` gives the cause."""
-
-
-class Postponed:
-    """Limits the memory of the requests that the server itself has postponed, by reading less from their users.
-
-    It closes no connection, because that would lose one-way sends.
-    """
-
-    def __init__(self, clock: Clock, bytes_max: int = POSTPONED_BYTES) -> None:
-        self._clock = clock
-        self._bytes_max = bytes_max
-        self._nbytes = 0
-        self._by_user: Counter[str] = Counter()
-        self._admitted: dict[Connection, tuple[int, float]] = {}
-        """The connections that may finish a large frame after waiting, with its weight and the time until they may."""
-        self._freed = trio.Event()
-        self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
-
-    @property
-    def is_full(self) -> bool:
-        return self._nbytes >= self._bytes_max
-
-    def throttles(self, connection: Connection) -> bool:
-        if not self._is_over(connection.user, 0):
-            return False
-        return connection not in self._admitted or self._admitted[connection][1] <= self._clock.monotonic()
-
-    def _is_over(self, user: str, more: int) -> bool:
-        return self._nbytes + more >= self._bytes_max and self._by_user[user] + more > self._bytes_max // _SPARED_SHARE
-
-    def add(self, user: str, nbytes: int) -> None:
-        """A negative amount gives back."""
-        self._nbytes += nbytes
-        if own := self._by_user.pop(user, 0) + nbytes:
-            self._by_user[user] = own
-        if nbytes < 0:
-            self._freed.set()
-
-    async def admit(self, connection: Connection, frame_bytes: int) -> None:
-        """Wait until there is room for the frames of this connection and of its user's connections before it.
-
-        Admitting all at once would overfill the budget for unfinished frames. A stalled one soon stops counting.
-        """
-        user, clock = connection.user, self._clock
-        async with self._queues.setdefault(user, trio.Lock()):
-            while not connection.is_closed:
-                now = clock.monotonic()
-                self._admitted = {each: row for each, row in self._admitted.items() if row[1] > now}
-                if not self._is_over(user, sum(row[0] for each, row in self._admitted.items() if each.user == user)):
-                    self._admitted[connection] = _ADMITTED_WEIGHT * frame_bytes, now + _ADMITTED_S
-                    return
-                if self._freed.is_set():
-                    self._freed = trio.Event()
-                with clock.move_on_after(_ADMITTED_S):
-                    await self._freed.wait()
-
-    def renew(self, connection: Connection) -> None:
-        """Note that more of a connection's frame has arrived."""
-        if row := self._admitted.get(connection):
-            self._admitted[connection] = row[0], self._clock.monotonic() + _ADMITTED_S
-
-    def finish(self, connection: Connection) -> None:
-        """Note that a connection's frame has ended."""
-        if self._admitted.pop(connection, None):
-            self._freed.set()
 
 
 class Requests:
@@ -208,8 +135,8 @@ class Requests:
             return False
         if (pending := self._reader.pending_bytes) and pending + len(data) >= self._reader.frame_bytes:
             self._postponed.finish(self.connection)
-        elif pending and len(data) >= _PROGRESS_BYTES:
-            self._postponed.renew(self.connection)
+        elif pending:
+            self._postponed.renew(self.connection, len(data))
         is_offered = False
         if len(data) >= UNPARSED_FROM_BYTES and self._take_unparsed is not None and self._partial is None:
             rest, is_offered = self._reader.offer(data, self._take_leading), True

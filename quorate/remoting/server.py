@@ -15,7 +15,8 @@ from quorate.remoting.command import Command, encode_command
 from quorate.remoting.connection import NEW_BYTES, Connection, Limits, Log, peer_text
 from quorate.remoting.frames import CutFrames, FrameReader
 from quorate.remoting.outbox import Backlog
-from quorate.remoting.requests import FrameHandler, Postponed, Requests, TakeUnparsed
+from quorate.remoting.postponed import Postponed
+from quorate.remoting.requests import FrameHandler, Requests, TakeUnparsed
 from quorate.remoting.shared_reader import Gathered, Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.boundaries import Boundaries

@@ -25,7 +25,7 @@ from quorate.remoting.connection import Limits
 from quorate.remoting.errors import BodyError
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.pool import open_client
-from quorate.remoting.requests import Postponed
+from quorate.remoting.postponed import Postponed
 from quorate.remoting.server import serve
 from quorate.runtime.http import serve_metrics
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
@@ -297,6 +297,6 @@ async def test_a_large_frame_keeps_its_room_while_it_makes_progress(env, nursery
     nursery.start_soon(admit, following)
     for _ in range(10):
         await trio.sleep(0.5)
-        pool.renew(slow)
+        pool.renew(slow, 1_024)
     assert admitted == [slow]
     await wait_until(lambda: following in admitted, limit=3)

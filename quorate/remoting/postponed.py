@@ -1,0 +1,94 @@
+"""Limits the memory of the requests that a server itself has postponed, by reading less from their users.
+
+No connection is closed for that, because one-way sends would be lost.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
+
+import trio
+
+from quorate._limits import POSTPONED_BYTES
+from quorate.remoting.connection import Connection
+from quorate.runtime.env import Clock
+from quorate.runtime.shares import Shares
+
+_SPARED_SHARE: Final = 64
+"""A user is never throttled while it holds at most this part of the pool."""
+_ADMITTED_S: Final = 1.0
+_PROGRESS_BYTES: Final = 1_024
+_ADMITTED_WEIGHT: Final = 4
+"""Admitted frames fill only a quarter of the room, because those that still wait are unfinished too."""
+
+
+class _Admission(NamedTuple):
+    """Room for one large frame of a throttled user."""
+
+    nbytes: int
+    until: float
+
+
+class Postponed:
+    """Counts the bytes of postponed requests by user, and admits large frames one by one while the pool is full."""
+
+    def __init__(self, clock: Clock, bytes_max: int = POSTPONED_BYTES) -> None:
+        self._clock = clock
+        self._bytes_max = bytes_max
+        self._bytes = Shares()
+        self._admitted: dict[Connection, _Admission] = {}
+        self._freed = trio.Event()
+        self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+
+    @property
+    def is_full(self) -> bool:
+        return self._bytes.total >= self._bytes_max
+
+    def throttles(self, connection: Connection) -> bool:
+        if not self._is_over(connection.user, 0):
+            return False
+        return connection not in self._admitted or self._admitted[connection].until <= self._clock.monotonic()
+
+    def _is_over(self, user: str, more: int) -> bool:
+        own = self._bytes.by_user.get(user, 0)
+        return self._bytes.total + more >= self._bytes_max and own + more > self._bytes_max // _SPARED_SHARE
+
+    def add(self, user: str, nbytes: int) -> None:
+        """A negative amount gives back."""
+        self._bytes.add(user, nbytes)
+        if nbytes < 0:
+            self._freed.set()
+
+    async def admit(self, connection: Connection, frame_bytes: int) -> None:
+        """Wait until there is room for the frames of this connection and of its user's connections before it.
+
+        Admitting all at once would overfill the budget for unfinished frames. A stalled one soon stops counting.
+        """
+        user, clock = connection.user, self._clock
+        async with self._queues.setdefault(user, trio.Lock()):
+            while not connection.is_closed:
+                now = clock.monotonic()
+                self._admitted = {each: row for each, row in self._admitted.items() if row.until > now}
+                if not self._is_over(
+                    user, sum(row.nbytes for each, row in self._admitted.items() if each.user == user)
+                ):
+                    self._admitted[connection] = _Admission(_ADMITTED_WEIGHT * frame_bytes, now + _ADMITTED_S)
+                    return
+                if self._freed.is_set():
+                    self._freed = trio.Event()
+                with clock.move_on_after(_ADMITTED_S):
+                    await self._freed.wait()
+
+    def renew(self, connection: Connection, nbytes: int) -> None:
+        """Note that `nbytes` more of a connection's frame have arrived.
+
+        An expired admission can be renewed too, because `admit` removes it before it gives the room to another frame.
+        """
+        if nbytes >= _PROGRESS_BYTES and (row := self._admitted.get(connection)):
+            self._admitted[connection] = row._replace(until=self._clock.monotonic() + _ADMITTED_S)
+
+    def finish(self, connection: Connection) -> None:
+        """Note that a connection's frame has ended."""
+        if self._admitted.pop(connection, None):
+            self._freed.set()
