@@ -30,6 +30,8 @@ from quorate.runtime.net import SocketStream, TcpStream, TlsError, address_text,
 
 NEW_BYTES: Final = 4_096
 """Enough for the first request of a stock client, unless that is a large send."""
+NEW_TURN: Final = " "
+"""The turn that new connections share. No user's name has a space."""
 _JOIN_BELOW_BYTES: Final = 65_536
 _STEP_BYTES: Final = 262_144
 """Maximum bytes per write of the background task. Small writes show whether a slow peer is still reading."""
@@ -438,7 +440,11 @@ class Connection:
     @property
     def turn(self) -> str:
         """Whose turns the connection shares: its user's, or else those of all new connections, and later its host's."""
-        return self.user if self.is_authenticated else " " if self.is_new else f" {self.peer[0]}"
+        return self.user if self.is_authenticated else NEW_TURN if self.is_new else self.host_turn
+
+    @property
+    def host_turn(self) -> str:
+        return f"{NEW_TURN}{self.peer[0]}"
 
     @property
     def is_new(self) -> bool:

@@ -19,6 +19,8 @@ _SPARED_SHARE: Final = 64
 """A user is never throttled while it holds at most this part of the pool."""
 _ADMITTED_S: Final = 1.0
 _PROGRESS_BYTES: Final = 1_024
+_ADMITTED_S_MAX: Final = 10.0
+"""A frame keeps its room while it makes progress, but a slow one must not keep the others waiting for long."""
 _ADMITTED_WEIGHT: Final = 4
 """Admitted frames fill only a quarter of the room, because those that still wait are unfinished too."""
 
@@ -27,6 +29,7 @@ class _Admission(NamedTuple):
     """Room for one large frame of a throttled user."""
 
     nbytes: int
+    since: float
     until: float
 
 
@@ -38,6 +41,8 @@ class Postponed:
         self._bytes_max = bytes_max
         self._bytes = Shares()
         self._admitted: dict[Connection, _Admission] = {}
+        self.waiting: set[Connection] = set()
+        """The connections in `admit`. They are not idle, because it is the server that does not read."""
         self._freed = trio.Event()
         self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
@@ -65,20 +70,25 @@ class Postponed:
 
         Admitting all at once would overfill the budget for unfinished frames. A stalled one soon stops counting.
         """
-        user, clock = connection.user, self._clock
-        async with self._queues.setdefault(user, trio.Lock()):
-            while not connection.is_closed:
-                now = clock.monotonic()
-                self._admitted = {each: row for each, row in self._admitted.items() if row.until > now}
-                if not self._is_over(
-                    user, sum(row.nbytes for each, row in self._admitted.items() if each.user == user)
-                ):
-                    self._admitted[connection] = _Admission(_ADMITTED_WEIGHT * frame_bytes, now + _ADMITTED_S)
-                    return
-                if self._freed.is_set():
-                    self._freed = trio.Event()
-                with clock.move_on_after(_ADMITTED_S):
-                    await self._freed.wait()
+        self.waiting.add(connection)
+        try:
+            async with self._queues.setdefault(connection.user, trio.Lock()):
+                while not connection.is_closed and not self._try_admit(connection, frame_bytes):
+                    if self._freed.is_set():
+                        self._freed = trio.Event()
+                    with self._clock.move_on_after(_ADMITTED_S):
+                        await self._freed.wait()
+        finally:
+            self.waiting.remove(connection)
+            connection.last_activity = self._clock.monotonic()
+
+    def _try_admit(self, connection: Connection, frame_bytes: int) -> bool:
+        user, now = connection.user, self._clock.monotonic()
+        self._admitted = {each: row for each, row in self._admitted.items() if row.until > now}
+        if self._is_over(user, sum(row.nbytes for each, row in self._admitted.items() if each.user == user)):
+            return False
+        self._admitted[connection] = _Admission(_ADMITTED_WEIGHT * frame_bytes, now, now + _ADMITTED_S)
+        return True
 
     def renew(self, connection: Connection, nbytes: int) -> None:
         """Note that `nbytes` more of a connection's frame have arrived.
@@ -86,7 +96,8 @@ class Postponed:
         An expired admission can be renewed too, because `admit` removes it before it gives the room to another frame.
         """
         if nbytes >= _PROGRESS_BYTES and (row := self._admitted.get(connection)):
-            self._admitted[connection] = row._replace(until=self._clock.monotonic() + _ADMITTED_S)
+            until = min(self._clock.monotonic() + _ADMITTED_S, row.since + _ADMITTED_S_MAX)
+            self._admitted[connection] = row._replace(until=until)
 
     def finish(self, connection: Connection) -> None:
         """Note that a connection's frame has ended."""

@@ -12,7 +12,7 @@ from attrs import frozen
 
 from quorate.remoting.codes import FLAG_RESPONSE, SERIALIZE_ROCKETMQ, ResponseCode
 from quorate.remoting.command import Command, encode_command
-from quorate.remoting.connection import NEW_BYTES, Connection, Limits, Log, peer_text
+from quorate.remoting.connection import NEW_BYTES, NEW_TURN, Connection, Limits, Log, peer_text
 from quorate.remoting.frames import CutFrames, FrameReader
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.postponed import Postponed
@@ -352,7 +352,7 @@ class _Server:
                 if connection.is_kept_open and connection.last_activity < now - idle_s / 4:
                     connection.write(_PROBE)
                     connection.flush()
-                elif connection.last_activity < oldest:
+                elif connection.last_activity < oldest and connection not in self._postponed.waiting:
                     self._log.info("connection closed: idle", peer=connection.peer_text, idle_s=idle_s)
                     connection.close(f"idle for {idle_s:g} s")
                     await trio.lowlevel.checkpoint()
@@ -376,12 +376,12 @@ class _Server:
 
     async def _decrypt_in_turn(self, stream: SocketStream, connection: Connection) -> bytes:
         """Like `Connection.receive`, within the time slices, because TLS records without data are costly too."""
-        slices, monotonic = self.slices, self._env.clock.monotonic
+        slices, monotonic, turn = self.slices, self._env.clock.monotonic, NEW_TURN
         while not connection.is_closed:
             await stream.wait_readable()
             slices.begin(monotonic())
             if slices.spent > HARD_LIMIT_S:
-                await slices.wait(connection.turn)
+                await slices.wait(turn)
             began = monotonic()
             try:
                 if (data := stream.receive_nowait(NEW_BYTES)) is not None:
@@ -390,7 +390,7 @@ class _Server:
                 connection.close(str(error))
             finally:
                 slices.spent += monotonic() - began
-            connection.received_bytes += NEW_BYTES  # it no longer takes the turn of new connections
+            turn = connection.host_turn
         return b""
 
 

@@ -7,7 +7,6 @@ import random
 import struct
 from contextlib import suppress
 from functools import partial
-from unittest.mock import Mock
 
 import pytest
 import trio
@@ -25,7 +24,6 @@ from quorate.remoting.connection import Limits
 from quorate.remoting.errors import BodyError
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.pool import open_client
-from quorate.remoting.postponed import Postponed
 from quorate.remoting.server import serve
 from quorate.runtime.http import serve_metrics
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
@@ -286,17 +284,28 @@ async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env,
     assert not any(each.is_closed for each in handler.opened)
 
 
-async def test_a_large_frame_keeps_its_room_while_it_makes_progress(env, nursery):
-    async def admit(connection) -> None:
-        await pool.admit(connection, 900_000)
-        admitted.append(connection)
+async def test_slow_uploads_keep_their_room_for_a_limited_time_and_no_waiting_frame_is_lost(env, nursery):
+    def on_frames(connection, some):
+        if is_open.is_set():
+            return handled.extend(len(body) for _kind, _header, body in some)
+        connection.paused_until = env.clock.monotonic() + 0.1
+        return some
 
-    pool, admitted = Postponed(env.clock, 1_000_000), []
-    slow, following = (Mock(user="", is_closed=False) for _ in range(2))
-    await admit(slow)
-    nursery.start_soon(admit, following)
-    for _ in range(10):
-        await trio.sleep(0.5)
-        pool.renew(slow, 1_024)
-    assert admitted == [slow]
-    await wait_until(lambda: following in admitted, limit=3)
+    async def upload(nbytes: int, bytes_per_s: int) -> None:
+        stream, frame = await env.net.dial(*address), encode_command(Command(ECHO, 1, body=bytes(nbytes)))
+        await stream.send_parts([frame[:9_000]])
+        for start in range(9_000, len(frame), bytes_per_s // 2):
+            await trio.sleep(0.5)
+            await stream.send_parts([frame[start : start + bytes_per_s // 2]])
+
+    listener, handler = await env.net.listen("127.0.0.1", 0), Handler()
+    handler.on_frames, handled, is_open = on_frames, [], trio.Event()
+    limits = Limits(postponed_bytes=8_000, idle_s=4)
+    address = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
+    for count, (nbytes, bytes_per_s) in enumerate([(8_500, 2), (900_000, 4_096), (20_000, 100_000)], 1):
+        nursery.start_soon(upload, nbytes, bytes_per_s)
+        await wait_until(lambda count=count: sum(each.received_bytes > 4_096 for each in handler.opened) == count)
+    is_open.set()
+    began = env.clock.monotonic()
+    await wait_until(lambda: 20_000 in handled, limit=12)
+    assert env.clock.monotonic() - began > 9
