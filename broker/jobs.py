@@ -71,9 +71,10 @@ class Jobs:
     def attach(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
 
-    def room(self, user: str) -> int:
-        """Return how many more small jobs a user may start."""
-        return self._shares.room(user, self._limit // 2)
+    def weight_for(self, user: str, nbytes: int) -> int:
+        """Return as how many jobs one that keeps `nbytes` counts, or 0 if its user's share has no room for it."""
+        weight = 1 + nbytes // JOB_BYTES
+        return self._shares.charge_for(user, weight, self._limit // 2) if user else weight
 
     def start(
         self,
@@ -94,9 +95,8 @@ class Jobs:
         """
         if self._nursery is None or self.running >= self._limit:
             return False
-        if user and not self.room(user):
+        if not (weight := self.weight_for(user, nbytes)):
             return False
-        weight = 1 + nbytes // JOB_BYTES
         time_slice = self._slices.setdefault(user if worker is None else worker, _TimeSlice(self._loop.monotonic))
         self._nursery.start_soon(self._run, lambda: time_slice.run(job()), on_error, peer, code, weight, user)
         self._shares.add(user, weight if user else 0)

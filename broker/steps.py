@@ -197,7 +197,8 @@ class Stepper:
     def _pause(self, work: _Work) -> None:
         user = user_of(work.principal)
         if work.rows and not work.has_paused:
-            if not self._rows.room(user, PAUSED_ROWS_MAX):
+            work.rows = self._rows.charge_for(user, work.rows, PAUSED_ROWS_MAX)
+            if not work.rows:
                 self._end(work, BUSY)
                 return
             self._rows.add(user, work.rows)

@@ -383,7 +383,7 @@ class ReplyService:
             done(ReplyResult(queue_id, queue_offset, position, push_error))
 
         # Any replier can address any requester, and so use up its share and fill its connection.
-        is_guaranteed = not jobs.room(user) and self._pair_jobs.by_user.get(pair, 0) < REPLIER_JOBS
+        is_guaranteed = not jobs.weight_for(user, push.nbytes) and self._pair_jobs.by_user.get(pair, 0) < REPLIER_JOBS
         is_guaranteed &= self._guaranteed.by_user.get(replier, 0) < GUARANTEED_MAX
         charged = "" if is_guaranteed else user
         has_room = replier == user or self._pair_bytes.by_user.get(pair, 0) < REPLIER_BYTES

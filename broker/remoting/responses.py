@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker.service import LOG_FAILURES, Callback, Caller, Done, ErrorCode, Failure
-from broker.shares import user_of
+from broker.shares import text_bytes, user_of
 from broker.steps import PART_ROWS, Steps, by_weight
 from quorate.remoting.bodies import decode_request, from_plain, parse_request
 from quorate.remoting.codes import ResponseCode
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 
 _ROW_BYTES: Final = 32
-"""So much of a body counts as one row of a paused request."""
+"""So much of a paused request counts as one row."""
+_FIELD_BYTES: Final = 128
 _ONE_STEP_BYTES: Final = 32 * 1024
 
 RESPONSE_CODES: Final[dict[ErrorCode, ResponseCode]] = {
@@ -177,6 +178,12 @@ def respond_with[R](
     return done
 
 
+def memory_of(request: Command) -> int:
+    """Return the most bytes that a decoded request keeps. Its header can take many times its size on the wire."""
+    texts = "".join([request.language, request.remark or "", *request.ext, *request.ext.values()])
+    return len(request.body) + text_bytes(texts) + _FIELD_BYTES * len(request.ext)
+
+
 def respond_in_steps[R](
     loop: NodeLoop,
     request: Command,
@@ -186,7 +193,9 @@ def respond_in_steps[R](
     rows: int = 0,
 ) -> None:
     """Like `respond_with`, for the result of `steps`, which keep `rows` in memory besides the request."""
-    loop.steps.start(conn, steps, respond_with(loop, request, conn, encode, {}), rows + len(request.body) // _ROW_BYTES)
+    loop.steps.start(
+        conn, steps, respond_with(loop, request, conn, encode, {}), rows + memory_of(request) // _ROW_BYTES
+    )
 
 
 def body_of[R](request: Command, kind: type[R]) -> R:
@@ -251,6 +260,6 @@ def start_job(
         lambda failure: respond(failure_response(request, failure, {})),
         conn.peer_text,
         request.code,
-        len(request.body) + nbytes,
+        memory_of(request) + nbytes,
         user=user_of(conn.principal),
     )

@@ -19,7 +19,7 @@ from broker.errors import LogUnreadable
 from broker.remoting.forward import ORDERED, RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
-from broker.remoting.responses import RESPONSE_CODES, Client, DirectClient
+from broker.remoting.responses import RESPONSE_CODES, Client, DirectClient, memory_of
 from broker.remoting.routes import (
     ANY,
     ASSUMED,
@@ -444,7 +444,7 @@ class Router:
             self._broker.loop.flush_later(conn)
 
         def confirmed(failure: Failure | None) -> None:
-            take(operation.principal, lambda busy: done(failure or busy), len(frame[1]) + len(frame[2]))
+            take(operation.principal, lambda busy: done(failure or busy), len(frame[1]) + memory_of(request))
 
         operation = self._operation(route, request, frame, conn)
         take: Callable[[Principal | None, Done, int], None] = self._turns.take

@@ -28,3 +28,11 @@ class Shares:
         free = limit - self.total
         share = (free + limit * RESERVE_PERCENT // 100 - self.by_user.get(user, 0)) // 2 if user else 0
         return max(0, free, share)
+
+    def charge_for(self, user: str, amount: int, limit: int) -> int:
+        """Return what to `add` for a request that may be larger than the reserve, or 0 if it must be rejected.
+
+        A user who has nothing yet needs only some room. Its further requests must fit, so that it leaves the reserve.
+        """
+        amount, room = min(amount, limit // 2), self.room(user, limit)
+        return amount if room >= (amount if user and user in self.by_user else 1) else 0

@@ -36,6 +36,7 @@ from broker.produce.replies import CONNECTIONS_TRIED, Requesters
 from broker.produce.validation import SendValidator
 from broker.remoting.forward import OFFSET_QUERY_S
 from broker.remoting.pull_native import NativePulls
+from broker.remoting.responses import memory_of
 from broker.service import ErrorCode, Failure, ignore_result
 from broker.shares import RecentRows
 from broker.state.locks import QueueLocks
@@ -233,6 +234,21 @@ async def test_the_jobs_of_one_user_share_a_time_slice() -> None:
         for user in ["careless"] * 100 + ["other"]:
             jobs.start(partial(job, user), ignore_result, "peer", user=user)
     assert len(steps) == 303 and steps[:20].count("other") == 3
+
+
+async def test_a_large_job_does_not_take_the_reserve(env: Env, nursery: trio.Nursery) -> None:
+    jobs = Jobs(NodeLoop(env.clock, LOG))
+    jobs.attach(nursery)
+    start = partial(jobs.start, trio.sleep_forever, ignore_result, "peer")
+    assert all(start(user="careless") for _ in range(JOBS_MAX // 2 - 1))
+    assert not start(user="careless", nbytes=FRAME_BYTES)
+    assert start(user="other", nbytes=FRAME_BYTES)
+
+
+@pytest.mark.parametrize("ext", [{"pad": "x" * 100_000 + "\U0001f600"}, {f"k{n}": f"{n}." for n in range(10_000)}])
+def test_a_kept_request_counts_with_the_memory_of_its_decoded_header(ext: dict[str, str]) -> None:
+    taken = sys.getsizeof(ext) + sum(map(sys.getsizeof, [*ext, *ext.values()]))
+    assert 0.99 * taken < memory_of(Command(RequestCode.GET_CONSUMER_RUNNING_INFO, 1, ext=ext)) < 2 * taken
 
 
 async def test_a_job_that_waits_for_its_time_slice_gets_its_result_before_it_is_cancelled() -> None:

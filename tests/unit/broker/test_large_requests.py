@@ -565,7 +565,7 @@ async def test_users_take_steps_in_turn_and_share_the_room_for_paused_requests(n
         results.clear()
         for user in "aaab":
             caller.principal = Principal(user, "")
-            steps.start(caller, sender(), results.append, PAUSED_ROWS_MAX // 2)
+            steps.start(caller, sender(), results.append, PAUSED_ROWS_MAX * 2 // 5)
         await wait_all_tasks_blocked()
         assert results == [BUSY, "a", "b", "a"]
 

@@ -66,6 +66,17 @@ def test_the_first_user_gets_the_limit_and_each_newcomer_half_of_the_remaining_r
     assert shares.by_user == {"first": 800, "second": 100, "third": 50}
 
 
+@pytest.mark.parametrize("small", [0, 1, 399, 799, 800])
+@pytest.mark.parametrize("large", [2, 201, 400, 10_000])
+def test_large_requests_of_one_user_leave_the_reserve_to_a_newcomers_request_of_any_size(small, large) -> None:
+    shares = Shares()
+    shares.add("first", small)
+    while charged := shares.charge_for("first", large, 800):
+        shares.add("first", charged)
+    assert 400 <= shares.total <= 800
+    assert shares.charge_for("second", large, 800) == min(large, 400)
+
+
 def test_rows_count_for_the_last_user_of_their_key_until_they_have_gone() -> None:
     shares: KeyedShares[str] = KeyedShares()
     shares.count(G, 5)
