@@ -33,6 +33,7 @@ from quorate._limits import (
     GRPC_RELAYED_SEND_BYTES,
     GRPC_RELAYED_WAITS,
     GRPC_SESSIONS_BYTES,
+    NAME_CHARS,
 )
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
@@ -76,6 +77,9 @@ _MESSAGES: Final = (
     *(_SEND, "EndTransaction", "RecallMessage"),
     *(CONFIRM, "AckMessage", "ChangeInvisibleDuration", "ForwardMessageToDeadLetterQueue"),
 )
+
+type _Brokers = Callable[[], list[str]]
+"""Returns the addresses of the brokers that can serve a call."""
 
 
 @define
@@ -153,7 +157,7 @@ class AccessPoint:
             **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
         }
         self._last_sends: dict[Hashable, Place] = {}
-        """The place of the last unfinished send of each `_order_key`."""
+        """The place of the last unfinished send of each connection, topic and message group."""
         self._call_ids = count(1)
         self._streams: dict[int, _Stream] = {}
         """The open Telemetry streams, by call id."""
@@ -220,17 +224,20 @@ class AccessPoint:
 
     def _start_call(self, call: Call) -> None:
         relayed = self._describe(call, call.body, next(self._call_ids) if call.method == RECEIVE else 0)
-        budget, key = self._budgets[call.method], _order_key(call)
-        if key is None:
-            self._start(call, relayed, budget, self._poll if call.method == RECEIVE else self._ask)
+        budget, (name, broker_name, group) = self._budgets[call.method], _destination(relayed, self._has_namespaces)
+        brokers = partial(self._relay.brokers_for, name, broker_name)
+        if not group:
+            self._start(call, relayed, budget, partial(self._poll if call.method == RECEIVE else self._ask, brokers))
         else:
-            place = Place(self._last_sends.get(key))
-            if self._start(call, relayed, budget, partial(self._ask_in_order, key, place)):
+            place = Place(self._last_sends.get(key := (call.connection, name, group)))
+            if self._start(call, relayed, budget, partial(self._ask_in_order, key, place, brokers)):
                 self._last_sends[key] = place
 
-    async def _ask_in_order(self, key: Hashable, place: Place, call: Call, relayed: RelayedCall) -> None:
+    async def _ask_in_order(
+        self, key: Hashable, place: Place, brokers: _Brokers, call: Call, relayed: RelayedCall
+    ) -> None:
         try:
-            await self._ask(call, relayed, place)
+            await self._ask(brokers, call, relayed, place)
             call.connection.flush()
         finally:
             await place.leave()
@@ -267,15 +274,12 @@ class AccessPoint:
             await step()
         call.connection.flush()
 
-    async def _ask(self, call: Call, relayed: RelayedCall, place: Place | None = None) -> None:
+    async def _ask(self, brokers: _Brokers, call: Call, relayed: RelayedCall, place: Place | None = None) -> None:
         """Relay a call, and pass the response to the client."""
         if relayed.sender.is_proxied and call.method in _SESSION:
             await self._ask_all_groups(call, relayed, partial(_respond, call))
             return
-        topic, broker_name = _destination(relayed)
-        name = qualified_name(topic, relayed.sender.namespace, self._has_namespaces)
-        addresses = self._relay.brokers_for(name, broker_name)
-        _respond(call, await self._ask_brokers(call, relayed, addresses, place))
+        _respond(call, await self._ask_brokers(call, relayed, brokers(), place))
 
     async def _ask_brokers(
         self, call: Call, relayed: RelayedCall, addresses: list[str], place: Place | None = None
@@ -309,7 +313,7 @@ class AccessPoint:
             for addresses in groups:
                 nursery.start_soon(self._contained, call, partial(ask, addresses))
 
-    async def _poll(self, call: Call, relayed: RelayedCall) -> None:
+    async def _poll(self, brokers: _Brokers, call: Call, relayed: RelayedCall) -> None:
         """Relay a long poll, and end it at the broker if the client stops waiting, so that it takes no message."""
         if call.is_done:
             return
@@ -320,7 +324,7 @@ class AccessPoint:
 
         with trio.CancelScope() as scope:
             call.on_cancel = cancel
-            await self._ask(call, relayed)
+            await self._ask(brokers, call, relayed)
         if scope.cancelled_caught:
             self._relay.cancel(relayed, _user_of(call))
 
@@ -331,7 +335,7 @@ class AccessPoint:
         if not _has_allowed_size(call, body) or not _parse(pb.TelemetryCommand, body).HasField("settings"):
             return
         stream, relayed = self._streams[call_id], self._describe(call, body)
-        serve: Callable[[Call, RelayedCall], Awaitable[None]] = self._ask
+        serve: Callable[[Call, RelayedCall], Awaitable[None]] = partial(self._ask, partial(self._relay.brokers_for, ""))
         budget = self._budgets[TELEMETRY]
         if relayed.sender.is_proxied:
             stream.outdate()
@@ -353,7 +357,7 @@ class AccessPoint:
 
     async def _renew(self, outdated: Wakeup, call: Call, relayed: RelayedCall) -> None:
         """Open a stream at the leader of every Raft group, and repeat that, which also reaches new leaders."""
-        await self._ask(call, relayed)
+        await self._ask_all_groups(call, relayed, partial(_respond, call))
         while not await outdated.wait(RENEW_S):
             await self._ask_all_groups(call, relayed, lambda _responses: None)
         if call.is_done:
@@ -433,25 +437,22 @@ def _has_allowed_size(call: Call, body: bytes) -> bool:
     return False
 
 
-def _destination(call: RelayedCall) -> tuple[Any, str]:
-    """Return the topic that a call names, as a `pb.Resource`, and its Raft group. Either may be empty."""
-    if call.method in _SESSION:
-        return pb.Resource(), ""
+def _destination(call: RelayedCall, has_namespaces: bool) -> list[str]:
+    """Return the topic that a call names, its Raft group, and the message group of a send. Each may be empty.
+
+    A parsed request can take 40 times its size, so a call that waits keeps only these, and only of a valid length.
+    """
+    topic, broker_name, group = pb.Resource(), "", ""
     if call.method in (RECEIVE, CONFIRM):
         queue = _parse(pb.ReceiveMessageRequest, call.body).message_queue
-        return queue.topic, queue.broker.name
-    request = _parse(getattr(pb, f"{call.method}Request"), call.body)
-    if call.method == _SEND:
-        return next((message.topic for message in request.messages), pb.Resource()), ""
-    return request.topic, ""
-
-
-def _order_key(call: Call) -> Hashable | None:
-    """Return the connection, topic and message group of a send that has a message group."""
-    for message in _parse(pb.SendMessageRequest, call.body).messages[:1] if call.method == _SEND else ():
-        if group := message.system_properties.message_group:
-            return call.connection, message.topic.name, group
-    return None
+        topic, broker_name = queue.topic, queue.broker.name
+    elif call.method == _SEND:
+        for first in _parse(pb.SendMessageRequest, call.body).messages[:1]:
+            topic, group = first.topic, first.system_properties.message_group
+    elif call.method not in _SESSION:
+        topic = _parse(getattr(pb, f"{call.method}Request"), call.body).topic
+    name = qualified_name(topic, call.sender.namespace, has_namespaces)
+    return [each[:NAME_CHARS] for each in (name, broker_name, group)]
 
 
 def _user_of(call: Call) -> str:

@@ -116,6 +116,16 @@ async def test_a_call_waits_for_its_turn_unparsed(tmp_path: Path) -> None:
         assert status_in(await call.responses()).code == pb.Code.OK
 
 
+async def test_a_name_server_keeps_no_part_of_a_parsed_call(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 1) as rig:
+        client, before = await rig.connect(NAME_SERVER), count_parsed(pb.Resource)
+        with patch.object(rig.broker().loop.turns, "take") as take:
+            for _ in range(5):
+                client.start("AckMessage", pb.AckMessageRequest(topic={"name": T}))
+            await wait_until(lambda: take.call_count == 5)
+            assert count_parsed(pb.Resource) == before
+
+
 @pytest.mark.parametrize("at", ["", NAME_SERVER])
 async def test_a_stream_keeps_its_command_unparsed_and_is_charged_for_it(tmp_path: Path, at: str) -> None:
     command = producer_settings()
