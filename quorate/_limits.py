@@ -234,7 +234,8 @@ QUERIES: Final = 8
 LONG_RESPONSES: Final = 2
 """The large responses that a broker builds at a time. Further requests wait."""
 REGISTRATION_TOPICS: Final = 1_000
-"""The topics in one registration of a broker with Quorate's name servers. More topics are sent in parts."""
+"""The topics in one registration of a broker with Quorate's name servers. More topics are sent in parts, each
+with the latest changes."""
 TOPIC_CONSUMERS: Final = 10_000
 """The consumer groups that one report on topics describes. Further groups are only counted."""
 

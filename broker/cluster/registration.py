@@ -93,6 +93,8 @@ class _Waiting:
     addresses: dict[str, None]
     callback: Callable[[], None]
     deadline: float
+    needs_all: bool = False
+    """Whether its change may be missing from the changes that the parts of a large table carry."""
 
 
 @frozen
@@ -134,6 +136,8 @@ class Registration:
         self._has_waiting = trio.Event()
         self._changes = TopicChanges(state.topics)
         self._known: dict[str, _NamesrvView] = {}
+        self._sent_at: dict[str, str] = {}
+        """For each name server, the version of the topic table when its last accepted request was built."""
         self.registered_as: dict[str, int] = {}
         """For each name server, the broker id that it last accepted."""
         self.routed = trio.Event()
@@ -411,11 +415,18 @@ class Registration:
         while True:
             remaining = topics.names.after(fields[TOPICS_AFTER])
             names = list(islice(remaining, REGISTRATION_TOPICS))
-            if next(remaining, None) is None:
-                return await self._send(address, broker_id, names, fields)
-            response = await self._send(address, broker_id, names, {**fields, TOPICS_UNTIL: names[-1]})
+            until = {} if next(remaining, None) is None else {TOPICS_UNTIL: names[-1]}
+            # Each part has the latest changes too, so that a new topic does not wait for the whole table.
+            changed = self._changes.since(self._sent_at.get(address, ""))
+            for one in self._waiting if changed is None else ():
+                one.needs_all = True
+            waiting = [one for one in self._waiting if not one.needs_all]
+            response = await self._send(address, broker_id, [*names, *sorted(changed or ())], fields | until)
             if response.code != ResponseCode.SUCCESS or TOPICS_VERSION not in response.ext:
                 return response  # rejected, or ignored because a newer leader has registered
+            self._notify_waiting(address, waiting)
+            if not until:
+                return response
             fields[TOPICS_AFTER] = names[-1]
 
     async def _send(self, address: str, broker_id: int, names: Iterable[str], fields: dict[str, str]) -> Command:
@@ -429,7 +440,11 @@ class Registration:
                 "parts; use a Quorate name server of release 0.4.0 or later"
             )
             return Command(code=ResponseCode.SYSTEM_ERROR, opaque=0, remark=remark)
-        return await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
+        version = version_text(self._state.topics.data_version)
+        response = await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
+        if response.code == ResponseCode.SUCCESS:
+            self._sent_at[address] = version
+        return response
 
     def _term(self) -> int:
         """Return the current Raft term. While the node repairs or replaces its log, return the last known term."""

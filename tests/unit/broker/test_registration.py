@@ -7,11 +7,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
-from broker.cluster.registration import VERSION_QUERIES_MAX
+from broker.cluster.registration import ROUTE_WAIT_S, VERSION_QUERIES_MAX, Registration
 from broker.state.topics import CHANGES_KEPT, TopicChanges, TopicTable
 from namesrv.config import NamesrvConfig
 from namesrv.processors import Processors
@@ -171,6 +172,24 @@ async def test_a_large_table_is_registered_in_parts(tmp_path: Path, monkeypatch:
         heard.requests.clear()
         await create(cluster, client, "one")
         assert heard.requests == [(RequestCode.REGISTER_BROKER, {"one"})], "after the last part, only changes are sent"
+
+
+async def test_a_new_topic_does_not_wait_for_the_parts_of_a_large_table(tmp_path: Path, monkeypatch) -> None:
+    async def send_slowly(*arguments):
+        response = await send(*arguments)
+        await clock.sleep(0.3)  # a slow name server
+        return response
+
+    monkeypatch.setattr("broker.cluster.registration.REGISTRATION_TOPICS", 1)
+    async with registered(tmp_path, 1) as (cluster, client, namesrv):
+        await wait_until(cluster.nodes["n0"].registration.routed.is_set)
+        send, clock = Registration._send, cluster.nodes["n0"].state.env.clock
+        monkeypatch.setattr(Registration, "_send", send_slowly)
+        monkeypatch.setattr(Registration, "_send_changes", AsyncMock(return_value=None))
+        for name in ("zz", "AA", "zzz"):
+            began = clock.monotonic()
+            await create(cluster, client, name)
+            assert await has_route(client, namesrv, name) and clock.monotonic() - began < ROUTE_WAIT_S
 
 
 async def test_a_name_server_that_takes_no_parts_gets_all_topics_at_once(
