@@ -29,7 +29,7 @@ BROKER_RANKS = {name: rank for rank, names in enumerate(BROKER_LAYERS) for name 
 # remoting is codecs with a trio part on top; everything else in it is a codec.
 REMOTING_TRIO_PART = frozenset(
     f"quorate.remoting.{name}"
-    for name in ("connection", "outbox", "pool", "requests", "server", "shared_reader", "time_slices")
+    for name in ("connection", "outbox", "pool", "postponed", "requests", "server", "shared_reader", "time_slices")
 )
 
 

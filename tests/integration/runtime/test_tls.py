@@ -461,7 +461,8 @@ async def test_damaged_hellos_are_closed(certificates: Certificates) -> None:
     async with echo_on(node_of(certificates.node()).clients) as echo:
         for _ in range(200):
             await send_and_wait_for_close(await dial_and_send(echo, b""), damaged(rng, hello))
-        assert (echo.ended, echo.streams) == (200, [])
+        await wait_until(lambda: echo.ended == 200)  # a client sees the end of the stream before the server closes
+        assert echo.streams == []
         assert await echo.is_served(dialler(certificates.client()))
 
 

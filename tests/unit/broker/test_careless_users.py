@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -167,6 +168,7 @@ def test_a_request_that_changes_no_lock_scans_none(call: tuple[Any, ...]) -> Non
         events.append(event)
         return count
 
+    gc.collect()  # or the finalizers of other tests' objects could be traced
     sys.settrace(count)
     try:
         getattr(locks, call[0])(*call[1:])
