@@ -93,7 +93,7 @@ class _Waiting:
     addresses: dict[str, None]
     callback: Callable[[], None]
     deadline: float
-    needs_all: bool = False
+    needs_all: bool
     """Whether its change may be missing from the changes that the parts of a large table carry."""
 
 
@@ -164,17 +164,17 @@ class Registration:
         for event in self._wanted.values():
             event.set()
 
-    def when_registered(self, callback: Callable[[], None]) -> None:
+    def when_registered(self, callback: Callable[[], None], *, needs_all: bool = False) -> None:
         """Call `callback` once every reachable name server has processed a fresh registration, or after 1 s.
 
         This lets a client find the route of a topic that it has just created, as with RocketMQ. The callback runs
-        immediately if there is no name server to wait for.
+        immediately if there is no name server to wait for. Pass `needs_all` after a change that took several steps.
         """
         if not self.registered_as or len(self._waiting) >= ROUTE_WAITS_MAX:
             callback()
             return
         deadline = self._state.env.clock.monotonic() + ROUTE_WAIT_S
-        self._waiting.append(_Waiting(dict.fromkeys(self.registered_as), callback, deadline))
+        self._waiting.append(_Waiting(dict.fromkeys(self.registered_as), callback, deadline, needs_all))
         self._has_waiting.set()
         self.wake()
 

@@ -177,7 +177,7 @@ class AdminProcessor:
                 return Failure(ErrorCode.OUTCOME_UNKNOWN, remark) if number else result
             is_routed |= result
         if is_routed:
-            yield lambda done: self._broker.registration.when_registered(partial(done, None))
+            yield lambda done: self._broker.registration.when_registered(partial(done, None), needs_all=bool(pause))
         return None
 
     def _log(self, ops: list[tuple[Any, ...]]) -> Steps[Failure | None]:

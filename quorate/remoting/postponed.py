@@ -19,10 +19,10 @@ _SPARED_SHARE: Final = 64
 """A user is never throttled while it holds at most this part of the pool."""
 _ADMITTED_S: Final = 1.0
 _PROGRESS_BYTES: Final = 1_024
-_ADMITTED_S_MAX: Final = 10.0
-"""A frame keeps its room while it makes progress, but a slow one must not keep the others waiting for long."""
 _ADMITTED_WEIGHT: Final = 4
 """Admitted frames fill only a quarter of the room, because those that still wait are unfinished too."""
+_SLOW_AFTER_S: Final = 10.0
+"""From then on, a frame counts only with its own size, so that a few slow ones do not keep the others waiting."""
 
 
 class _Admission(NamedTuple):
@@ -31,6 +31,9 @@ class _Admission(NamedTuple):
     nbytes: int
     since: float
     until: float
+
+    def weight(self, now: float) -> int:
+        return self.nbytes * (_ADMITTED_WEIGHT if now < self.since + _SLOW_AFTER_S else 1)
 
 
 class Postponed:
@@ -85,9 +88,9 @@ class Postponed:
     def _try_admit(self, connection: Connection, frame_bytes: int) -> bool:
         user, now = connection.user, self._clock.monotonic()
         self._admitted = {each: row for each, row in self._admitted.items() if row.until > now}
-        if self._is_over(user, sum(row.nbytes for each, row in self._admitted.items() if each.user == user)):
+        if self._is_over(user, sum(row.weight(now) for each, row in self._admitted.items() if each.user == user)):
             return False
-        self._admitted[connection] = _Admission(_ADMITTED_WEIGHT * frame_bytes, now, now + _ADMITTED_S)
+        self._admitted[connection] = _Admission(frame_bytes, now, now + _ADMITTED_S)
         return True
 
     def renew(self, connection: Connection, nbytes: int) -> None:
@@ -96,8 +99,7 @@ class Postponed:
         An expired admission can be renewed too, because `admit` removes it before it gives the room to another frame.
         """
         if nbytes >= _PROGRESS_BYTES and (row := self._admitted.get(connection)):
-            until = min(self._clock.monotonic() + _ADMITTED_S, row.since + _ADMITTED_S_MAX)
-            self._admitted[connection] = row._replace(until=until)
+            self._admitted[connection] = row._replace(until=self._clock.monotonic() + _ADMITTED_S)
 
     def finish(self, connection: Connection) -> None:
         """Note that a connection's frame has ended."""

@@ -284,7 +284,7 @@ async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env,
     assert not any(each.is_closed for each in handler.opened)
 
 
-async def test_slow_uploads_keep_their_room_for_a_limited_time_and_no_waiting_frame_is_lost(env, nursery):
+async def test_a_slow_upload_delays_others_for_a_limited_time_and_no_waiting_frame_is_lost(env, nursery):
     def on_frames(connection, some):
         if is_open.is_set():
             return handled.extend(len(body) for _kind, _header, body in some)
@@ -300,11 +300,12 @@ async def test_slow_uploads_keep_their_room_for_a_limited_time_and_no_waiting_fr
 
     listener, handler = await env.net.listen("127.0.0.1", 0), Handler()
     handler.on_frames, handled, is_open = on_frames, [], trio.Event()
-    limits = Limits(postponed_bytes=8_000, idle_s=4)
+    limits = Limits(postponed_bytes=200_000, idle_s=4)
     address = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
-    for count, (nbytes, bytes_per_s) in enumerate([(8_500, 2), (900_000, 4_096), (20_000, 100_000)], 1):
+    for count, (nbytes, bytes_per_s) in enumerate([(200_000, 400_000), (100_000, 4_096), (20_000, 100_000)], 1):
         nursery.start_soon(upload, nbytes, bytes_per_s)
         await wait_until(lambda count=count: sum(each.received_bytes > 4_096 for each in handler.opened) == count)
+        await wait_until(lambda: handler.opened[0].paused_until)
     is_open.set()
     began = env.clock.monotonic()
     await wait_until(lambda: 20_000 in handled, limit=12)

@@ -190,6 +190,10 @@ async def test_a_new_topic_does_not_wait_for_the_parts_of_a_large_table(tmp_path
             began = clock.monotonic()
             await create(cluster, client, name)
             assert await has_route(client, namesrv, name) and clock.monotonic() - began < ROUTE_WAIT_S
+        began, ended = clock.monotonic(), []
+        cluster.nodes["n0"].registration.when_registered(lambda: ended.append(clock.monotonic()), needs_all=True)
+        await wait_until(lambda: ended)
+        assert ended[0] >= began + ROUTE_WAIT_S
 
 
 async def test_a_name_server_that_takes_no_parts_gets_all_topics_at_once(
