@@ -8,13 +8,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.shares import Reserve
-from broker.state.task_readers import END_BYTES, START_BYTES, Filters, size_of
+from broker.state.task_readers import CREDIT_BYTES, END_BYTES, START_BYTES, Filters, size_of
 from broker.state.topics import open_queues
 from quorate._limits import CATALOG_BYTES
 from quorate.access.model import Action, Kind
+from quorate.remoting.attributes import WORK_QUEUE
 from quorate.remoting.bodies import TopicConfig
 
 if TYPE_CHECKING:
@@ -77,7 +79,7 @@ class Catalog:
     def __init__(self, state: BrokerState) -> None:
         self._state = state
         self._monotonic = state.env.clock.monotonic
-        self._reserve = Reserve()
+        self._reserve, self._serials = Reserve(), count()
         self._measured_at, self._nbytes, self._queues = -math.inf, 0, 0
         self._admitted: dict[Hashable, int] = {}
         """The additions since the last measurement, with their bytes."""
@@ -106,13 +108,14 @@ class Catalog:
                 + ROW_BYTES * state.offsets.count_rows()
                 + state.offsets.former.nbytes
                 + state.tables.task_readers.filter_bytes
+                + state.tables.task_readers.credit_bytes
             )
 
     def _admit(self, offsets: Mapping[Any, int]) -> bool:
         """Count these numbers of offsets until the next measurement, unless they would exceed the limit."""
         if self.is_full():
             return False
-        if new := {key: OFFSET_BYTES * count for key, count in offsets.items() if key not in self._admitted}:
+        if new := {key: OFFSET_BYTES * number for key, number in offsets.items() if key not in self._admitted}:
             if (nbytes := self._nbytes + sum(new.values())) > CATALOG_BYTES:
                 return False
             self._nbytes = nbytes
@@ -142,6 +145,9 @@ class Catalog:
         """Like `denial`, for a new configuration of a topic or a group."""
         key = id(table), name, (size := table.extra_bytes(config))
         added = JSON_FACTOR * (size - table.extra_bytes(table.get_pending(name)))
+        if isinstance(config, TopicConfig) and WORK_QUEUE.of(config.attributes or {}) == "true":
+            readers = () if self._state.holds.is_work_queue(name) else self._state.offsets.readers_of(name)
+            added += CREDIT_BYTES * len(readers) * open_queues(config)
         if added <= 0 or self._admit({key: added // OFFSET_BYTES}):
             return None
         return self._take(user, [(key, added, partial(table.get, name))])
@@ -168,6 +174,13 @@ class Catalog:
             f"User:{user} has used up its share of the stored filters of this Raft group (CATALOG_BYTES): keep the "
             f"present filter of {group} in {topic}, or delete unused work queues."
         )
+
+    def credit_denial(self, user: str, group: str, topic: str, nbytes: int) -> str | None:
+        """Like `denial`, for a record of the filters with which a group has read a part of a work queue."""
+        if self._admit({(key := next(self._serials)): nbytes // OFFSET_BYTES}):
+            return None
+        held = partial(self._state.tables.task_readers.credit_bytes_of, group, topic)
+        return self._take(user, [(key, nbytes + NAME_BYTES, held)])
 
     def _counts(self, exists: Callable[[], object], until: float) -> bool:
         return self._monotonic() < until or bool(exists())

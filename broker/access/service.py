@@ -19,7 +19,7 @@ from broker.access.catalog import Right as Right
 from broker.access.topic_sizes import QueueCount, TopicSizes
 from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.retry_topics import may_hold_pull_retries, pop_readers_of
-from broker.state.task_readers import Filters
+from broker.state.task_readers import CREDIT_BYTES, Filters
 from broker.state.topics import HALF_TOPIC
 from broker.steps import PART_ROWS
 from broker.storage.records import UNIT_RANGE, Record, find_property
@@ -179,6 +179,16 @@ class AccessService:
         if not (self.is_on and self._catalog.is_full()):
             return None
         return self._check_room(principal, lambda user: self._catalog.filter_denial(user, group, topic, filters))
+
+    def check_credit(self, principal: Principal | None, group: str, topic: str, nbytes: int) -> Failure | None:
+        """Check that the principal has room for a record of how a group has passed a part of a work queue."""
+        return self._check_room(principal, lambda user: self._catalog.credit_denial(user, group, topic, nbytes))
+
+    def check_moves(self, principal: Principal | None, group: str, topics: Iterable[str]) -> Failure | None:
+        """Like `check_credit`, for a move of a group's offsets in all queues of these topics."""
+        queues = filter(self._state.holds.is_work_queue, topics)
+        sizes = ((topic, CREDIT_BYTES * self._state.topics.width_of(topic)) for topic in queues)
+        return next(filter(None, (self.check_credit(principal, group, *each) for each in sizes)), None)
 
     def check_unnamed(self, principal: Principal | None, rights: Iterable[Right], what: str) -> Failure | None:
         """Check rights on resources that the request has not named. Only the audit log names them."""

@@ -20,7 +20,8 @@ from broker.service import Caller, ErrorCode, Failure
 from broker.shares import RecentRows, user_of
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
-from broker.state.task_readers import Filters
+from broker.state.task_readers import Filters, credit_size
+from quorate.access.control import Principal
 from quorate.remoting.attributes import WORK_QUEUE
 from quorate.remoting.bodies import TopicConfig
 from quorate.runtime.collector import uncollected
@@ -47,6 +48,8 @@ class TaskReads:
         self, state: BrokerState, clients: ClientTable, subscribers: Subscribers, flush_pops: Callable[[], None]
     ) -> None:
         self._flush_pops = flush_pops
+        self.check_credit: Callable[[Principal | None, str, str, int], Failure | None] = lambda *_credit: None
+        """Checks that a user has room for this many more bytes of a group's credits in a topic."""
         self._state = state
         self._clients = clients
         self._subscribers = subscribers
@@ -213,7 +216,10 @@ class TaskReads:
                 self._clients.changes += 1  # a pull that was cached before a rewind would leave no evidence
                 problem = f"group {group} now reads the work queue {topic} with another filter"
                 return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, f"{problem}: pull with that, then commit")
-        return self._log([("tasks_read", *key, start, offset, None if own is None else self._filters.get(own))])
+        filters = None if own is None else self._filters.get(own)
+        if filters and self.check_credit(caller.principal, group, topic, credit_size(filters)):
+            filters = None  # so its tasks count as skipped
+        return self._log([("tasks_read", *key, start, offset, filters)])
 
     def _log(self, ops: list[tuple[Any, ...]]) -> Failure | None:
         outcome: list[Failure | None] = []

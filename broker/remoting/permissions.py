@@ -204,19 +204,21 @@ def _moving_offsets(a: Attempt, group: str, topics: Iterable[str]) -> Iterator[R
 
 
 def _reset(a: Attempt) -> Failure | None:
-    group = a.field("group")
-    return _update_group(a, group, *_moving_offsets(a, group, [a.field("topic")]))
+    group, topics = a.field("group"), [a.field("topic")]
+    failure = _update_group(a, group, *_moving_offsets(a, group, topics))
+    return failure or a.access.check_moves(a.principal, group, topics)
 
 
 def _clone(a: Attempt) -> Failure | None:
     source, group, named = a.field("srcGroup"), a.field("destGroup"), a.given("topic")
     failure = _update_group(a, group, (Action.GET, Kind.GROUP, source), *_moving_offsets(a, group, named))
     if failure is not None or named:
-        return failure
+        return failure or a.access.check_moves(a.principal, group, named)
     # The group comes first again, so that its new topics count towards the limits.
     topics = a.broker.state.offsets.topics_of(source)
     rights = chain([(Action.UPDATE, Kind.GROUP, group)], _moving_offsets(a, group, topics))
-    return a.access.check_unnamed(a.principal, rights, "copy the offsets in all of this group's topics")
+    failure = a.access.check_unnamed(a.principal, rights, "copy the offsets in all of this group's topics")
+    return failure or a.access.check_moves(a.principal, group, topics)
 
 
 def _set_mode(a: Attempt) -> Failure | None:

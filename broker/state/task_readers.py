@@ -10,6 +10,7 @@ of the commit. Any other range has a `Credit`, and one whose filter is unknown c
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, filterfalse
 from operator import itemgetter
@@ -41,7 +42,7 @@ TOPIC_CREDITS: Final = 131_072
 OFFSET_ROOM, TOPIC_ROOM = 128, 524_288
 """The larger of the first, and an offset's share of the second, bounds the characters of each credit's filters, and the
 excluded offsets of all its credits. A checkpoint repeats them."""
-END_BYTES, START_BYTES = 10, 50
+END_BYTES, START_BYTES, CREDIT_BYTES, EXCLUDED_BYTES = 10, 50, 250, 40
 
 
 class Credit(NamedTuple):
@@ -62,6 +63,15 @@ def size_of(filters: Filters, size: Callable[[str], int] = text_bytes) -> int:
 
 def _bytes_in(histories: Iterable[list[list[Any]]]) -> int:
     return sum(size_of(row[0]) + START_BYTES * len(row[1]) + END_BYTES * len(row) for rows in histories for row in rows)
+
+
+def credit_size(filters: Filters | None) -> int:
+    """Return the memory of a credit, apart from its excluded offsets."""
+    return CREDIT_BYTES + (size_of(filters) + CREDIT_BYTES * len(filters) if filters else 0)
+
+
+def _credits_size(rows: Iterable[list[Any]]) -> int:
+    return sum([credit_size(row[2]) + EXCLUDED_BYTES * len(row[3]) for row in rows])
 
 
 class TaskReaders:
@@ -86,6 +96,9 @@ class TaskReaders:
         """The estimated memory of those rows."""
         self._credits: dict[str, dict[str, dict[int, list[list[Any]]]]] = {}
         """By topic, group and queue id, the fields of each `Credit` above `checked_to`, oldest first."""
+        self._credit_bytes: dict[str, Counter[str]] = {}
+        self.credit_bytes = 0
+        """The estimated memory of the credits, which `_credit_bytes` has by topic and group."""
         self._checked: dict[str, dict[int, int]] = {}
         self._backlogs: dict[str, dict[int, int]] = {}
         """By topic and queue id, the end of the messages that it had when it became a work queue."""
@@ -136,6 +149,17 @@ class TaskReaders:
         for filters, starts, *_rest in reversed(self._filters.get(topic, {}).get(group, [[[], {}]])):
             yield Credit(start := min(end, starts.get(queue_id, 0)), end, filters, [])
             end = start
+
+    def credit_bytes_of(self, group: str, topic: str) -> int:
+        return self._credit_bytes[topic][group] if topic in self._credit_bytes else 0
+
+    def _count(self, group: str, topic: str, nbytes: int) -> None:
+        if nbytes:
+            self._credit_bytes.setdefault(topic, Counter())[group] += nbytes
+            self.credit_bytes += nbytes
+
+    def _uncount(self, topic: str) -> None:
+        self.credit_bytes -= self._credit_bytes.pop(topic, Counter()).total()
 
     def checked_to(self, topic: str, queue_id: int) -> int:
         """Return the offset below which the skipped tasks of a filtered topic have been counted."""
@@ -195,6 +219,7 @@ class TaskReaders:
         for topic in filterfalse(self.has_begun, topics):
             self.filter_bytes -= _bytes_in(self._filters.pop(topic, {}).values())
             self._credits.pop(topic, None)
+            self._uncount(topic)
 
     def _keep_unchecked(self, topic: str, ends: dict[int, int]) -> None:
         if left := {at: end for at, end in ends.items() if self.checked_to(topic, at) < end}:
@@ -236,9 +261,12 @@ class TaskReaders:
         kept = min(CREDITS_KEPT, max(2, TOPIC_CREDITS // offsets))
         self._unshare(topic)
         queues = self._credits.get(topic, {}).get(group, {})
+        size, added = credit_size(filters), 0
         for at, start, end, excluded in ranges:
             if not (rows := queues.get(at)):
-                queues[at] = [[start, end, filters, excluded] if len(excluded) <= room else [start, end, None, []]]
+                fits = len(excluded) <= room
+                queues[at] = [[start, end, filters, excluded] if fits else [start, end, None, []]]
+                added += size + EXCLUDED_BYTES * len(excluded) if fits else CREDIT_BYTES
                 continue
             last_start, last_end, last_filters, last_excluded = rows[-1]
             adjoins = last_start <= start <= last_end and last_excluded == excluded
@@ -248,10 +276,13 @@ class TaskReaders:
                 queues[at] = [*rows[:-1], [last_start, max(last_end, end), filters, excluded]]
                 continue
             rows = queues[at] = [*rows, [start, end, filters, excluded]]
+            added += size + EXCLUDED_BYTES * len(excluded)
             while len(rows) > kept or sum(len(row[3]) for row in rows) > room:
+                added += CREDIT_BYTES - _credits_size(rows[:2])
                 rows[:2] = [[min(rows[0][0], rows[1][0]), max(rows[0][1], rows[1][1]), None, []]]
         if queues:
             self._credits.setdefault(topic, {})[group] = queues
+        self._count(group, topic, added)
 
     def _acknowledged(self, _term: int, group: str, topic: str, queue_id: int, _pop_ms: int, offset: int) -> None:
         """Credit a task of an ordered pop to the former filter that matched it, now that it is finished."""
@@ -261,16 +292,20 @@ class TaskReaders:
                 self._unshare(topic)
                 rows = self._credits[topic][group][queue_id] = rows.copy()
                 rows[index] = [start, end, filters, excluded[:at] + excluded[at + 1 :]]
+                self._count(group, topic, -EXCLUDED_BYTES)
                 return  # no later one applies to this offset now
 
     def _advance(self, _term: int, topic: str, rows: list[list[int]], count: int) -> None:
         checked = self._checked[topic] = self._checked.get(topic, {}) | {row[0]: row[1] for row in rows}
         self._keep_unchecked(topic, self.unchecked.pop(topic, {}))
         self._unshare(topic)
-        for queues in self._credits.get(topic, {}).values():
+        for group, queues in self._credits.get(topic, {}).items():
+            passed: list[list[Any]] = []
             for queue_id, kept in queues.items():
                 if kept and min(map(_END, kept)) <= (low := checked.get(queue_id, 0)):
-                    queues[queue_id] = [row for row in kept if _END(row) > low]
+                    queues[queue_id] = left = [row for row in kept if _END(row) > low]
+                    passed += [row for row in kept if _END(row) <= low] if left else kept
+            self._count(group, topic, -_credits_size(passed))
         for listener in self.on_skipped:
             listener(topic, count)
 
@@ -282,10 +317,12 @@ class TaskReaders:
             if rows := self._filters.get(topic, {}).pop(group, None):
                 self.filter_bytes -= _bytes_in([rows])
             self._credits.get(topic, {}).pop(group, None)
+            self.credit_bytes -= self._credit_bytes.get(topic, Counter()).pop(group, 0)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
         self.filter_bytes -= _bytes_in(self._filters.get(topic, {}).values())
         self._unshared.discard(topic)
+        self._uncount(topic)
         credits = list(chain.from_iterable(map(dict.values, self._credits.get(topic, {}).values())))
         for table in (self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked):
             table.pop(topic, None)
@@ -309,6 +346,10 @@ class TaskReaders:
         self._unshared, tables = set(), [table.copy() for table in snapshot or [{}] * 6]
         self._filters, self._credits, self._checked, self.deleted_ms, self._backlogs, self.unchecked = tables
         self.filter_bytes = _bytes_in(chain.from_iterable(map(dict.values, self._filters.values())))
+        self._credit_bytes, self.credit_bytes = {}, 0
+        for topic, groups in self._credits.items():
+            for group, queues in groups.items():
+                self._count(group, topic, _credits_size(chain.from_iterable(queues.values())))
 
 
 def _begun(starts: Mapping[int, int], pops: Mapping[int, Window], windows: Mapping[int, Committed]) -> Iterator[Range]:

@@ -1,5 +1,6 @@
 """One user's large held topics and work queues neither delay other users, nor evict their rows."""
 
+import random
 from contextlib import asynccontextmanager, contextmanager
 from copy import deepcopy
 from types import SimpleNamespace
@@ -315,6 +316,30 @@ async def test_the_credits_of_a_topic_are_bounded(jobs, monkeypatch, limit, kept
             table._credit(key, task_readers.Credit(number, number + 1, [["TAG", str(number)]], []))
         rows = table._credits["jobs"]["g"][0]
         assert len(rows) == kept and rows[0] == [0, 101 - kept, None, []]
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_the_memory_of_credits_is_counted_as_a_checkpoint_would(jobs, monkeypatch, seed):
+    monkeypatch.setattr(task_readers, "TOPIC_ROOM", 0)
+    async with jobs(WORK, "g") as (_node, state):
+        table, rng = state.tables.task_readers, random.Random(seed)
+        table._begin(1, "jobs")
+        for number in range(300):
+            key, filters = (rng.choice("gh"), "jobs", rng.randrange(2)), [["TAG", "t" * rng.randrange(150)]]
+            excluded = list(range(number, number + rng.choice((0, 0, 0, 50, 200))))
+            table._credit(key, task_readers.Credit(number, number + 3, rng.choice((None, filters)), excluded))
+            table._acknowledged(1, *key, 0, number)
+            if rng.random() < 0.05:
+                table._advance(1, "jobs", [[key[2], rng.randrange(number + 1)]], 0)
+            if rng.random() < 0.01:
+                table._group_deleted(1, "h", True, 0)
+            if number % 10 == 0:
+                counted = table.credit_bytes
+                table.restore(table.snapshot())
+                assert table.credit_bytes == counted
+        assert table.credit_bytes > 0
+        table._topic_deleted(1, "jobs", 0)
+        assert table.credit_bytes == 0
 
 
 async def test_a_range_that_the_last_credit_covers_adds_none(jobs):

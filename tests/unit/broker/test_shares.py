@@ -303,6 +303,37 @@ async def test_stored_filters_leave_a_share(tmp_path: Path, monkeypatch: pytest.
         assert table.filter_bytes == 0
 
 
+async def test_the_records_of_passed_tasks_leave_a_share(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def as_work_queue(topic: str) -> Request:
+        return create_topic(topic)._replace(ext={**create_topic(topic).ext, "attributes": "+work.queue=true"})
+
+    async def commit_in_turn(who: str, group: str) -> None:
+        for via in "ab":
+            await rig.ask(who, pull(jobs, group, subscription=via * 10_000, maxMsgNums=1), via=via)
+        for offset in range(1, 31):
+            await rig.ok(who, commit(jobs, group, offset), via="ab"[offset % 2])
+        await rig.settle()
+
+    monkeypatch.setattr("broker.access.catalog.CATALOG_BYTES", 200_000)
+    monkeypatch.setattr("broker.access.catalog.MEASURE_S", 0)
+    jobs, plain, groups = f"{T}-jobs", f"{T}-plain", [f"{G}-{number}" for number in range(3)]
+    async with secured(tmp_path) as rig:
+        rig.set_users(*(user(name, f"All Topic:{T}*", f"All Group:{G}*") for name in ("tenant", "second")))
+        table = rig.broker().state.tables.task_readers
+        for request in as_work_queue(jobs), create_topic(plain), *map(create_group, groups), *[send(jobs)] * 40:
+            await rig.ok("root", request)
+        for request in (commit(topic, group) for topic in (jobs, plain) for group in groups):
+            await rig.ok("root", request)
+        await commit_in_turn("tenant", groups[0])
+        assert 50_000 < table.credit_bytes < 200_000
+        fields = {"topic": jobs, "group": groups[0], "timestamp": -1, "isForce": True}
+        reset = Request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, fields)
+        remarks = [(await rig.ask("tenant", reset)).remark for _ in range(20)]
+        assert "CATALOG_BYTES" in remarks[-1]
+        assert "CATALOG_BYTES" in (await rig.ask("tenant", as_work_queue(plain))).remark
+        await rig.ok("second", as_work_queue(plain))
+
+
 async def test_the_record_of_deleted_topics_counts_towards_the_catalog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
