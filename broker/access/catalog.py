@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.shares import Reserve
@@ -79,7 +78,7 @@ class Catalog:
     def __init__(self, state: BrokerState) -> None:
         self._state = state
         self._monotonic = state.env.clock.monotonic
-        self._reserve, self._serials = Reserve(), count()
+        self._reserve = Reserve()
         self._measured_at, self._nbytes, self._queues = -math.inf, 0, 0
         self._admitted: dict[Hashable, int] = {}
         """The additions since the last measurement, with their bytes."""
@@ -115,7 +114,7 @@ class Catalog:
         """Count these numbers of offsets until the next measurement, unless they would exceed the limit."""
         if self.is_full():
             return False
-        if new := {key: OFFSET_BYTES * number for key, number in offsets.items() if key not in self._admitted}:
+        if new := {key: OFFSET_BYTES * count for key, count in offsets.items() if key not in self._admitted}:
             if (nbytes := self._nbytes + sum(new.values())) > CATALOG_BYTES:
                 return False
             self._nbytes = nbytes
@@ -147,7 +146,7 @@ class Catalog:
         added = JSON_FACTOR * (size - table.extra_bytes(table.get_pending(name)))
         if isinstance(config, TopicConfig) and WORK_QUEUE.of(config.attributes or {}) == "true":
             readers = () if self._state.holds.is_work_queue(name) else self._state.offsets.readers_of(name)
-            added += CREDIT_BYTES * len(readers) * open_queues(config)
+            added += CREDIT_BYTES * sum(len(self._state.offsets.row_of(group, name)) for group in readers)
         if added <= 0 or self._admit({key: added // OFFSET_BYTES}):
             return None
         return self._take(user, [(key, added, partial(table.get, name))])
@@ -177,10 +176,11 @@ class Catalog:
 
     def credit_denial(self, user: str, group: str, topic: str, nbytes: int) -> str | None:
         """Like `denial`, for a record of the filters with which a group has read a part of a work queue."""
-        if self._admit({(key := next(self._serials)): nbytes // OFFSET_BYTES}):
-            return None
         held = partial(self._state.tables.task_readers.credit_bytes_of, group, topic)
-        return self._take(user, [(key, nbytes + NAME_BYTES, held)])
+        key = group, topic, (before := held()), nbytes  # so a repeated request that has added nothing is free
+        if self._admit({key: nbytes // OFFSET_BYTES}):
+            return None
+        return self._take(user, [(key, nbytes + NAME_BYTES, lambda: held() > before)])
 
     def _counts(self, exists: Callable[[], object], until: float) -> bool:
         return self._monotonic() < until or bool(exists())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 from attrs import define
@@ -192,11 +192,11 @@ class TaskReads:
         is_member |= not is_tool and self._subscribers.is_deployed(group, topic)
         reads = self._reads.get(key) or {}
         is_reader = (is_member and (group, topic) not in self._popped) or caller.peer_text in reads
-        holds = self._state.holds
+        holds, log = self._state.holds, partial(self._log, caller, key)
         is_filtered = holds.is_work_queue(topic) and self._state.tables.task_readers.is_filtered(topic)
         if not (is_changing or is_reader):  # such as `mqadmin cloneGroupOffset`, whose source may have skipped tasks
             has_source = is_filtered and any(each != group for each in holds.subscribers(topic))
-            return self._log(self.skipping({key: offset}, is_clone=has_source or bool(holds.departed(topic))))
+            return log(self.skipping({key: offset}, is_clone=has_source or bool(holds.departed(topic))))
         if not (is_changing or is_filtered) or offset <= (start := self._reached(key)):
             return None
         present = hash(str(self._subscribers.filter_of(group, topic)))
@@ -211,18 +211,18 @@ class TaskReads:
             if used == present and present in served.values():
                 # Java's lite pull consumer repeats its former offset, while the new filter's tasks are only prefetched.
                 member = connected.members.get(caller) if connected else None
-                return self._log([] if member and member.is_pushed else [("tasks_read", *key, start, offset, None)])
+                return log([] if member and member.is_pushed else [("tasks_read", *key, start, offset, None)])
             if used is not None or present not in served.values():
                 self._clients.changes += 1  # a pull that was cached before a rewind would leave no evidence
                 problem = f"group {group} now reads the work queue {topic} with another filter"
                 return Failure(ErrorCode.SUBSCRIPTION_OUTDATED, f"{problem}: pull with that, then commit")
-        filters = None if own is None else self._filters.get(own)
-        if filters and self.check_credit(caller.principal, group, topic, credit_size(filters)):
-            filters = None  # so its tasks count as skipped
-        return self._log([("tasks_read", *key, start, offset, filters)])
+        return log([("tasks_read", *key, start, offset, None if own is None else self._filters.get(own))])
 
-    def _log(self, ops: list[tuple[Any, ...]]) -> Failure | None:
+    def _log(self, caller: Caller, key: QueueKey, ops: list[tuple[Any, ...]]) -> Failure | None:
+        """Log a commit's credit, if it has one. Without room, the last one is extended, with an unknown filter."""
         outcome: list[Failure | None] = []
-        if ops:
-            self._state.proposer.propose_ops(ops, outcome.append)
+        for *head, start, end, filters in ops:
+            if self.check_credit(caller.principal, *key[:2], credit_size(filters)) is not None:
+                start, filters = self._state.tables.task_readers.adjoining(key, start), None
+            self._state.proposer.propose_ops([(*head, start, end, filters)], outcome.append)
         return outcome[0] if outcome else None

@@ -150,6 +150,11 @@ class TaskReaders:
             yield Credit(start := min(end, starts.get(queue_id, 0)), end, filters, [])
             end = start
 
+    def adjoining(self, key: QueueKey, start: int) -> int:
+        """Return where a credit from `start` must begin in order to adjoin the last one of its queue."""
+        rows = self._credits.get(key[1], {}).get(key[0], {}).get(key[2])
+        return min(start, _END(rows[-1])) if rows else start
+
     def credit_bytes_of(self, group: str, topic: str) -> int:
         return self._credit_bytes[topic][group] if topic in self._credit_bytes else 0
 

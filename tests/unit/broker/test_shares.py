@@ -326,11 +326,15 @@ async def test_the_records_of_passed_tasks_leave_a_share(tmp_path: Path, monkeyp
             await rig.ok("root", request)
         await commit_in_turn("tenant", groups[0])
         assert 50_000 < table.credit_bytes < 200_000
+        for group in groups[1:]:
+            await commit_in_turn("tenant", group)
+        assert table.credit_bytes < 200_000 and len(table._credits[jobs][groups[-1]][0]) < 10
         fields = {"topic": jobs, "group": groups[0], "timestamp": -1, "isForce": True}
         reset = Request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, fields)
-        remarks = [(await rig.ask("tenant", reset)).remark for _ in range(20)]
-        assert "CATALOG_BYTES" in remarks[-1]
-        assert "CATALOG_BYTES" in (await rig.ask("tenant", as_work_queue(plain))).remark
+        for request in reset, as_work_queue(plain):
+            assert "CATALOG_BYTES" in (await rig.ask("tenant", request)).remark
+        for _ in range(20):  # one that adds nothing takes nothing
+            await rig.ok("second", reset)
         await rig.ok("second", as_work_queue(plain))
 
 
