@@ -20,7 +20,9 @@ from broker.cluster.forward_wire import Payload
 from broker.cluster.forwarding import BUDGET_S, Forwarder, Retry
 from broker.peer_versions import LEADER_CHECKS_SINCE
 from broker.service import Callback, Caller, Failure
+from broker.shares import Shares, user_of
 from broker.state.task_readers import Filters
+from quorate.access.windows import is_full
 from quorate.remoting.fastjson import DECODE_ERRORS
 
 if TYPE_CHECKING:
@@ -30,6 +32,8 @@ CHECK_EVERY_S: Final = 1.0
 WAIT_MS_MAX: Final = 5_000
 """Longest time that a pull waits for messages on such a follower, so that idle queues are checked too."""
 QUEUES_MAX: Final = 100_000
+_CHECK_BYTES_MIN: Final = 8_192
+"""Limits the number of a user's checks too, because those that the leader returns wait with the sends of all users."""
 _ENCODING: Final = 64
 """Identifies a check among the forwarded requests. The remoting protocol's encodings are 0 and 1."""
 
@@ -98,6 +102,8 @@ class LeaderChecks:
         self._checked: set[tuple[str, str, int]] = set()
         """The (group, topic, queue id) of each pull that was checked in the current interval."""
         self._interval_end = 0.0
+        self._in_transit = Shares()
+        """The bytes of each user's checks of filters that await their response."""
         forwarder.register(self._serve, _ENCODING)
 
     def start_if_due(self, caller: Caller, position: Position, done: Callback[Move | None]) -> bool:
@@ -114,12 +120,20 @@ class LeaderChecks:
                 return False
 
         def checked(move: Move | Failure | None) -> None:
+            self._in_transit.add(user, -nbytes)
             if isinstance(move, Move):  # the leader keeps a reset until it has seen the next pull
                 self.make_due(position[:3])
             done(move)
 
-        self._forwarder.submit(_Check(caller, position, checked))
+        check, user = _Check(caller, position, checked), user_of(caller.principal)
+        nbytes = 0 if position.filters is None else max(len(check.payload[1]), _CHECK_BYTES_MIN)
+        self._in_transit.add(user, nbytes)
+        self._forwarder.submit(check)
         return True
+
+    def holds_back(self, user: str) -> bool:
+        """Return whether a user's pulls must pause. A small one can send the long filters of a heartbeat."""
+        return is_full(self._in_transit, user)
 
     def make_due(self, key: tuple[str, str, int]) -> None:
         self._checked.discard(key)

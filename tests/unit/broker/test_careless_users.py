@@ -426,6 +426,24 @@ async def test_grpc_sends_beyond_a_users_window_wait_at_the_follower(tmp_path: P
         assert offsets == list(range(20))
 
 
+async def test_pulls_pause_while_their_users_filters_await_the_leader(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        jobs = create_topic(f"{T}-jobs")
+        await rig.ok("root", jobs._replace(ext={**jobs.ext, "attributes": "+work.queue=true"}))
+        await rig.ok("root", commit(f"{T}-jobs"))
+        await rig.settle()
+        forwarder, request = rig.broker(rig.follower).forwarder, pull(f"{T}-jobs", subscription="t" * 60_000)
+        with patch.object(forwarder, "submit") as submit:
+            responses = [rig.in_background("root", request, rig.follower) for _ in range(30)]
+            await wait_until(lambda: submit.call_count >= 18)
+            await rig.ask("other", pull(U, H), rig.follower, via="other")
+            assert submit.call_count == 18  # 1 MiB
+        for call in submit.call_args_list:
+            forwarder.submit(*call.args)
+        await wait_until(lambda: all(responses))
+        assert {each[0].code for each in responses} == {ResponseCode.PULL_NOT_FOUND}
+
+
 async def test_a_follower_forwards_settings_within_their_users_window(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("quorate.access.windows.FORWARDED_BYTES", 2 * LARGE_BYTES)
     async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
