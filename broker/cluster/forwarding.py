@@ -644,9 +644,12 @@ class Forwarder:
             operation.fail(failure, pending.last_response)
 
     def forget(self, caller: Caller) -> None:
-        """Drop the waiting requests of a closed connection. One-way requests are kept, as they need no response."""
+        """Drop the waiting requests of a closed connection. One-way requests are kept, as they need no response.
+
+        So are those that may not wait, because their owners count them until the next `pump` fails them.
+        """
         self.server.give_back(caller)
-        self._drop_queued(lambda pending: pending.caller is caller and not pending.operation.is_oneway)
+        self._drop_queued(lambda each: each.caller is caller and each.wait_s > 0 and not each.operation.is_oneway)
 
     async def run(self) -> None:
         """Retry and expire pending operations until cancelled. Cancel-safe."""

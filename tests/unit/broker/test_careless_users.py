@@ -22,6 +22,7 @@ from broker.cluster.forward_server import ForwardServer
 from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.cluster.oneway_window import SENDS_MAX, OnewayWindow
 from broker.consume.clients import PRODUCERS_TRIED, ClientTable, ConsumerGroup, Session, bytes_of
+from broker.consume.leader_checks import Position
 from broker.consume.long_poll import LongPollTable, Parked
 from broker.consume.pop_waits import Waiting
 from broker.consume.sessions import Event, Report, SessionTable, _encode
@@ -442,6 +443,17 @@ async def test_pulls_pause_while_their_users_filters_await_the_leader(tmp_path: 
             forwarder.submit(*call.args)
         await wait_until(lambda: all(responses))
         assert {each[0].code for each in responses} == {ResponseCode.PULL_NOT_FOUND}
+
+
+async def test_the_checks_of_a_closed_connection_leave_its_users_window(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        follower, caller = rig.broker(rig.follower), Mock(principal=Principal("root", ""))
+        checks = follower.pulls.leader_checks
+        with patch.object(follower.forwarder, "_send", return_value=False):
+            while not checks.holds_back("root"):
+                checks.start_if_due(caller, Position(G, T, 0, 0, [["TAG", "a"]]), ignore_result)
+            follower.forwarder.forget(caller)
+        await wait_until(lambda: not checks.holds_back("root"), limit=1)
 
 
 async def test_a_follower_forwards_settings_within_their_users_window(tmp_path: Path, monkeypatch) -> None:
