@@ -184,6 +184,7 @@ class BrokerContext:
             self.pop_batcher.flush,
             self.jobs,
             self.subscribers,
+            access,
         )
         self.subscriptions = SubscriptionExchange(
             state,
@@ -198,7 +199,6 @@ class BrokerContext:
         self.pulls = PullService(
             state, loop, settings, groups, self.offsets, self.long_poll, self.rates, self.forwarder, stats, access, host
         )
-        self.offsets.tasks.check_credit = access.check_credit
         self.group_drain = GroupDrain(state, self.clients)
 
     def topic_operations(self, config: TopicConfig) -> list[tuple[Any, ...]]:

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from attrs import evolve, frozen
 
+from broker.access.service import AccessService
 from broker.consume.clients import ClientTable
 from broker.consume.long_poll import LongPollTable
 from broker.consume.pending_resets import RESETS_MAX, PendingResets
@@ -96,6 +97,7 @@ class OffsetService:
         flush_pops: Callable[[], None],
         jobs: Jobs,
         subscribers: Subscribers,
+        access: AccessService,
     ) -> None:
         self._state = state
         self._loop = loop
@@ -107,7 +109,7 @@ class OffsetService:
         self._flush_pops = flush_pops
         self._jobs = jobs
         self._subscribers = subscribers
-        self.tasks = TaskReads(state, clients, subscribers, flush_pops)
+        self.tasks = TaskReads(state, clients, subscribers, flush_pops, access)
         self.resets = PendingResets(state.tables)
         self._epoch_start: int | None = None
         """The position at which this leader's epoch begins, until that is committed."""

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from attrs import define
 
+from broker.access.service import AccessService
 from broker.consume.clients import ClientTable
 from broker.consume.subscribers import Subscribers
 from broker.peer_versions import TASK_READERS_SINCE
@@ -21,7 +22,6 @@ from broker.shares import RecentRows, user_of
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import QueueKey
 from broker.state.task_readers import Filters, credit_size
-from quorate.access.control import Principal
 from quorate.remoting.attributes import WORK_QUEUE
 from quorate.remoting.bodies import TopicConfig
 from quorate.runtime.collector import uncollected
@@ -45,11 +45,15 @@ class TaskReads:
     """Remembers the latest pulls from work queues. A full table drops a row of the user that has the most."""
 
     def __init__(
-        self, state: BrokerState, clients: ClientTable, subscribers: Subscribers, flush_pops: Callable[[], None]
+        self,
+        state: BrokerState,
+        clients: ClientTable,
+        subscribers: Subscribers,
+        flush_pops: Callable[[], None],
+        access: AccessService,
     ) -> None:
         self._flush_pops = flush_pops
-        self.check_credit: Callable[[Principal | None, str, str, int], Failure | None] = lambda *_credit: None
-        """Checks that a user has room for this many more bytes of a group's credits in a topic."""
+        self._access = access
         self._state = state
         self._clients = clients
         self._subscribers = subscribers
@@ -222,7 +226,7 @@ class TaskReads:
         """Log a commit's credit, if it has one. Without room, the last one is extended, with an unknown filter."""
         outcome: list[Failure | None] = []
         for *head, start, end, filters in ops:
-            if self.check_credit(caller.principal, *key[:2], credit_size(filters)) is not None:
+            if self._access.check_credit(caller.principal, *key[:2], credit_size(filters)) is not None:
                 start, filters = self._state.tables.task_readers.adjoining(key, start), None
             self._state.proposer.propose_ops([(*head, start, end, filters)], outcome.append)
         return outcome[0] if outcome else None
