@@ -174,10 +174,10 @@ class Catalog:
             f"present filter of {group} in {topic}, or delete unused work queues."
         )
 
-    def credit_denial(self, user: str, group: str, topic: str, nbytes: int) -> str | None:
+    def credit_denial(self, user: str, group: str, topic: str, nbytes: int, part: Hashable) -> str | None:
         """Like `denial`, for a record of the filters with which a group has read a part of a work queue."""
         held = partial(self._state.tables.task_readers.credit_bytes_of, group, topic)
-        key = group, topic, (before := held()), nbytes  # so a repeated request that has added nothing is free
+        key = group, topic, part, (before := held()), nbytes  # so a repeated request that has added nothing is free
         if self._admit({key: nbytes // OFFSET_BYTES}):
             return None
         return self._take(user, [(key, nbytes + NAME_BYTES, lambda: held() > before)])

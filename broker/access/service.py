@@ -8,7 +8,7 @@ is checked.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -180,9 +180,11 @@ class AccessService:
             return None
         return self._check_room(principal, lambda user: self._catalog.filter_denial(user, group, topic, filters))
 
-    def check_credit(self, principal: Principal | None, group: str, topic: str, nbytes: int) -> Failure | None:
+    def check_credit(
+        self, principal: Principal | None, group: str, topic: str, nbytes: int, part: Hashable = None
+    ) -> Failure | None:
         """Check that the principal has room for a record of how a group has passed a part of a work queue."""
-        return self._check_room(principal, lambda user: self._catalog.credit_denial(user, group, topic, nbytes))
+        return self._check_room(principal, lambda user: self._catalog.credit_denial(user, group, topic, nbytes, part))
 
     def check_moves(self, principal: Principal | None, group: str, topics: Iterable[str]) -> Failure | None:
         """Like `check_credit`, for a move of a group's offsets in all queues of these topics."""

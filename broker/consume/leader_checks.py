@@ -22,6 +22,7 @@ from broker.peer_versions import LEADER_CHECKS_SINCE
 from broker.service import Callback, Caller, Failure
 from broker.shares import Shares, user_of
 from broker.state.task_readers import Filters
+from broker.turns import BUSY
 from quorate.access.windows import is_full
 from quorate.remoting.fastjson import DECODE_ERRORS
 
@@ -32,8 +33,8 @@ CHECK_EVERY_S: Final = 1.0
 WAIT_MS_MAX: Final = 5_000
 """Longest time that a pull waits for messages on such a follower, so that idle queues are checked too."""
 QUEUES_MAX: Final = 100_000
-_CHECK_BYTES_MIN: Final = 8_192
-"""Limits the number of a user's checks too, because those that the leader returns wait with the sends of all users."""
+_CHECK_BYTES_MIN: Final = 4_096
+"""What a check of short filters takes of its user's window, which thus limits their number too."""
 _ENCODING: Final = 64
 """Identifies a check among the forwarded requests. The remoting protocol's encodings are 0 and 1."""
 
@@ -108,7 +109,10 @@ class LeaderChecks:
 
     def start_if_due(self, caller: Caller, position: Position, done: Callback[Move | None]) -> bool:
         """Ask the leader about a pull, and return True. Return False, and never call `done`, if no check is due."""
-        now, leader = self._monotonic(), self._raft.leader_id
+        now, leader, user = self._monotonic(), self._raft.leader_id, user_of(caller.principal)
+        if position.filters is not None and is_full(self._in_transit, user):
+            done(BUSY)  # a small pull can send the long filters of a heartbeat
+            return True
         if now >= self._interval_end:
             self._checked.clear()
             self._interval_end = now + CHECK_EVERY_S
@@ -125,15 +129,11 @@ class LeaderChecks:
                 self.make_due(position[:3])
             done(move)
 
-        check, user = _Check(caller, position, checked), user_of(caller.principal)
+        check = _Check(caller, position, checked)
         nbytes = 0 if position.filters is None else max(len(check.payload[1]), _CHECK_BYTES_MIN)
         self._in_transit.add(user, nbytes)
         self._forwarder.submit(check)
         return True
-
-    def holds_back(self, user: str) -> bool:
-        """Return whether a user's pulls must pause. A small one can send the long filters of a heartbeat."""
-        return is_full(self._in_transit, user)
 
     def make_due(self, key: tuple[str, str, int]) -> None:
         self._checked.discard(key)

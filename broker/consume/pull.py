@@ -210,7 +210,7 @@ class PullService:
         self._cold: dict[str, deque[tuple[_Pull, Callable[[], Awaitable[PullResult | Failure]]]]] = {}
         """The pulls that wait for the disk, by user. The first user has the next turn."""
         self._cold_shares, self._cold_count = Shares(), trio.Semaphore(0)
-        self.leader_checks = LeaderChecks(state, forwarder, self._move_for)
+        self._leader_checks = LeaderChecks(state, forwarder, self._move_for)
 
     def fetch(
         self, caller: Caller, request: PullRequest, done: Callback[PullResult], zero_copy: ZeroCopy | None = None
@@ -267,7 +267,7 @@ class PullService:
         offsets = low if stored is None else stored, low, high
         if self._raft.is_ready_leader and recreated.is_lost(*key, pull.caller):  # or it would be moved twice
             recreated.move(*key, pull.caller, low)
-        self.leader_checks.make_due(key)  # or the leader would repeat the reset after some messages
+        self._leader_checks.make_due(key)  # or the leader would repeat the reset after some messages
         pull.done(PullResult(PullStatus.MOVED, "OFFSET_RESET", *offsets, reset_id=latest))
         return True
 
@@ -359,7 +359,7 @@ class PullService:
             request.wait_ms = min(request.wait_ms, WAIT_MS_MAX)
         key = request.group, request.topic, request.queue_id
         position = Position(*key, request.offset, filters, self._offsets.tasks.last_served(pull.caller, key, filters))
-        return self.leader_checks.start_if_due(pull.caller, position, partial(self._checked, pull))
+        return self._leader_checks.start_if_due(pull.caller, position, partial(self._checked, pull))
 
     def _checked(self, pull: _Pull, move: Move | Failure | None) -> None:
         if pull.caller.is_closed:

@@ -226,7 +226,7 @@ class TaskReads:
         """Log a commit's credit, if it has one. Without room, the last one is extended, with an unknown filter."""
         outcome: list[Failure | None] = []
         for *head, start, end, filters in ops:
-            if self._access.check_credit(caller.principal, *key[:2], credit_size(filters)) is not None:
+            if self._access.check_credit(caller.principal, *key[:2], credit_size(filters), (key[2], start)) is not None:
                 start, filters = self._state.tables.task_readers.adjoining(key, start), None
             self._state.proposer.propose_ops([(*head, start, end, filters)], outcome.append)
         return outcome[0] if outcome else None

@@ -244,11 +244,8 @@ class Router:
     # if the frame must wait.
 
     def _handle_pull(self, handler: HotHandler, frame: Frame, conn: DirectClient) -> int:
-        """Serve a pull, unless its client has used up its time slice, or has too many unsent responses or checks."""
+        """Serve a pull, unless its client has used up its time slice or has too many unsent responses."""
         if conn.outbox_bytes > PULLED_AT_ONCE_BYTES or not conn.has_time_slice:
-            return 0
-        if self._gate is not None and self._broker.pulls.leader_checks.holds_back(_user_of(conn)):
-            conn.pause(PAUSE_S)
             return 0
         handler(frame, conn)
         return 1

@@ -427,7 +427,7 @@ async def test_grpc_sends_beyond_a_users_window_wait_at_the_follower(tmp_path: P
         assert offsets == list(range(20))
 
 
-async def test_pulls_pause_while_their_users_filters_await_the_leader(tmp_path: Path) -> None:
+async def test_pulls_with_new_filters_are_rejected_while_their_users_window_is_full(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         jobs = create_topic(f"{T}-jobs")
         await rig.ok("root", jobs._replace(ext={**jobs.ext, "attributes": "+work.queue=true"}))
@@ -436,24 +436,24 @@ async def test_pulls_pause_while_their_users_filters_await_the_leader(tmp_path: 
         forwarder, request = rig.broker(rig.follower).forwarder, pull(f"{T}-jobs", subscription="t" * 60_000)
         with patch.object(forwarder, "submit") as submit:
             responses = [rig.in_background("root", request, rig.follower) for _ in range(30)]
-            await wait_until(lambda: submit.call_count >= 18)
-            await rig.ask("other", pull(U, H), rig.follower, via="other")
+            await wait_until(lambda: sum(map(bool, responses)) == 12)
+            await rig.ok("root", pull(U, H), rig.follower)
             assert submit.call_count == 18  # 1 MiB
         for call in submit.call_args_list:
             forwarder.submit(*call.args)
         await wait_until(lambda: all(responses))
-        assert {each[0].code for each in responses} == {ResponseCode.PULL_NOT_FOUND}
+        assert [each[0].code for each in responses].count(ResponseCode.SYSTEM_BUSY) == 12
 
 
 async def test_the_checks_of_a_closed_connection_leave_its_users_window(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         follower, caller = rig.broker(rig.follower), Mock(principal=Principal("root", ""))
-        checks = follower.pulls.leader_checks
+        checks, results = follower.pulls._leader_checks, []
         with patch.object(follower.forwarder, "_send", return_value=False):
-            while not checks.holds_back("root"):
-                checks.start_if_due(caller, Position(G, T, 0, 0, [["TAG", "a"]]), ignore_result)
+            while BUSY not in results:
+                checks.start_if_due(caller, Position(G, T, 0, 0, [["TAG", "a"]]), results.append)
             follower.forwarder.forget(caller)
-        await wait_until(lambda: not checks.holds_back("root"), limit=1)
+        await wait_until(lambda: not checks._in_transit.total, limit=1)
 
 
 async def test_a_follower_forwards_settings_within_their_users_window(tmp_path: Path, monkeypatch) -> None:

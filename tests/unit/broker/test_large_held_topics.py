@@ -264,7 +264,7 @@ async def test_a_snapshot_shares_the_task_accounts_and_does_not_change(jobs):
 
 async def test_a_followers_checks_take_their_users_turn(tmp_path):
     async with secured(tmp_path) as rig:
-        checks, results = rig.broker(rig.follower).pulls.leader_checks, []
+        checks, results = rig.broker(rig.follower).pulls._leader_checks, []
         with calls_of(ForwardServer, "_execute_in_slice") as executed:
             assert checks.start_if_due(caller_of("consumer"), Position(G, T, 0, 0), results.append)
             await wait_until(lambda: results)
