@@ -104,6 +104,8 @@ class TimerService:
         self._is_splitting = False
         self._begin = 0
         """All timer messages before this queue offset have been delivered, or copied to the end of the queue."""
+        self._swept_to = 0
+        """The wheel has no message from before this queue offset. Each rotation would leave another entry for each."""
         self._rotate_to = 0
         """Undelivered messages before this queue offset are being copied to the end of the log."""
         self._measured_at = 0
@@ -202,7 +204,7 @@ class TimerService:
         self._runs = self._state.runs
         self._wheel = TimerWheel(self._state.config.timers_in_memory)
         self._taken = []
-        self._term = self._rotate_to = 0
+        self._term = self._rotate_to = self._swept_to = 0
         self._begin = self._read_to = max(self._timers.begin[0], self._state.queues.min_offset(TIMER_TOPIC, 0))
         self._reloaded_to = None
 
@@ -227,6 +229,9 @@ class TimerService:
             if state.runs != runs:
                 return
         wheel.forget_before(self._timers.delivered[0])
+        offset, position = self._timers.begin
+        if offset >= self._swept_to + _CHUNK_UNITS and not wheel.forget_below(position, 4 * _CHUNK_UNITS):
+            self._swept_to = offset
         now_ms = self._due_times.clock.now_ms()
         self._reload(now_ms)
         while wheel.prepare(now_ms, _CHUNK_UNITS, is_urgent=True):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import heappop, heappush
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Final
 
 from broker.storage.records import UNIT, UNIT_BYTES, UNIT_CODE
@@ -103,6 +103,22 @@ class _Level:
         bucket = self.buckets.pop(heappop(self.numbers))
         self.count -= (len(bucket) - self.first) // UNIT_BYTES
         self.first = 0
+
+    def drop_below(self, position: int, most: int) -> int:
+        """Drop up to `most` messages that precede a log position from the starts of the buckets. Return how many."""
+        self._close_gap()
+        dropped = 0
+        for bucket in [each for each in self.buckets.values() if UNIT.unpack_from(each)[0] < position]:
+            units = UNIT.iter_unpack(bucket[: (most - dropped) * UNIT_BYTES])
+            count = len(list(takewhile(lambda unit: unit[0] < position, units)))
+            del bucket[: count * UNIT_BYTES]
+            if (dropped := dropped + count) == most:
+                break
+        if not all(self.buckets.values()):
+            self.buckets = {number: bucket for number, bucket in self.buckets.items() if bucket}
+            self.numbers = sorted(self.buckets)
+        self.count -= dropped
+        return dropped
 
     def evict(self, count: int, from_ms: int) -> int | None:
         """Evict the buckets that are due last, until at most `count` messages remain.
@@ -240,6 +256,10 @@ class TimerWheel:
                 nbytes += sum(len(bucket) for number, bucket in level.buckets.items() if number < end) - level.first
                 first_ms = min(first_ms, level.numbers[0] * level.width_ms)
         return nbytes // UNIT_BYTES, first_ms
+
+    def forget_below(self, position: int, most: int) -> bool:
+        """Drop up to `most` of the messages before a log position from each level. Return whether more may be left."""
+        return most in [level.drop_below(position, most) for level in self._levels]
 
     def forget_before(self, due_ms: int) -> None:
         """Drop the buckets that end by `due_ms`, whose messages have all been delivered."""

@@ -328,6 +328,37 @@ async def test_one_due_time_keeps_its_order_through_a_rotation(tmp_path: Path) -
     assert bodies(node) == [b"first", b"second"]
 
 
+@pytest.mark.parametrize("ahead_ms", [20_000, 400_000])
+async def test_rotations_do_not_multiply_the_entries_in_the_wheel(tmp_path, nursery, monkeypatch, ahead_ms) -> None:
+    monkeypatch.setattr("broker.timers.service._CHUNK_UNITS", 8)
+    node, dues = node_of(tmp_path, HostClock()), [number * 7 % 10 * 700 for number in range(50)]
+    for number, due_ms in enumerate(dues):
+        node.send_now("T", b"%d" % number, f"TIMER_DELIVER_MS\x01{START_MS + ahead_ms + due_ms}\x02")
+    service = TimerService(node.state, node.due_times)
+    await nursery.start(service.run)
+    for end in range(50, 300, 50):
+        service.rotate(end)
+        await wait_until(lambda end=end: node.group.commit() or node.state.timers.begin[0] == end, limit=3)
+    await wait_until(lambda: service.waiting == 50, limit=3)
+    await wait_until(lambda: node.group.commit() or len(bodies(node)) >= 50, limit=ahead_ms / 1000 + 10)
+    assert bodies(node) == [b"%d" % number for number in sorted(range(50), key=dues.__getitem__)]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_wheel_forgets_only_the_messages_below_a_position(seed: int) -> None:
+    rng, wheel = random.Random(seed), TimerWheel(10_000)
+    units = [(position, 1, rng.randrange(1, 700_000)) for position in range(2_000)]
+    wheel.add(b"".join(UNIT.pack(*unit) for unit in units), (0, 0))
+    for _ in range(rng.randrange(300)):
+        wheel.prepare(290_000, 7)
+    while wheel.forget_below(1_000, 30):
+        pass
+    assert len(wheel) == 1_000
+    while wheel.prepare(800_000, 100):
+        pass
+    assert wheel.take(800_000, 2_000) == sorted(units[1_000:], key=lambda unit: (unit[2], unit[0]))
+
+
 # ------------------------------------------------------------------------------------------------------------ resends
 
 
