@@ -9,6 +9,7 @@ the end of the queue, and are ignored.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import groupby
@@ -109,9 +110,14 @@ class TimerTable:
         return len(self._recalled.committed)
 
     @property
+    def first_recalled_ms(self) -> float:
+        """The earliest due time of a recalled message, or infinity."""
+        return self._recalled_order[0][0] if self._recalled_order else math.inf
+
+    @property
     def has_passed_recalls(self) -> bool:
         """Whether some recalls are no longer needed. A new one then replaces them."""
-        return bool(self._recalled_order) and self._recalled_order[0][0] < self.delivered[0]
+        return self.first_recalled_ms < self.delivered[0]
 
     @property
     def has_recalls(self) -> bool:
@@ -163,7 +169,8 @@ class TimerTable:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
 
-        - ["timer_delivered", due ms, log position] records the last delivered message.
+        - ["timer_delivered", due ms, log position] records the last delivered message. The position -1 means that all
+          messages with an earlier due time are delivered.
         - ["timer_begin", queue offset, log position] records the oldest timer message that is still needed.
         - ["timer_recalled", due ms, key] cancels the message with this `recall_key`.
         - ["timer_clock", time in ms, offset from the wall clock in ms] records the Raft group's shared clock.

@@ -105,7 +105,7 @@ class TimerService:
         self._begin = 0
         """All timer messages before this queue offset have been delivered, or copied to the end of the queue."""
         self._swept_to = 0
-        """The wheel has no message from before this queue offset. Each rotation would leave another entry for each."""
+        """The wheel has no entry from before this queue offset. Without this sweep, rotations would multiply entries."""
         self._rotate_to = 0
         """Undelivered messages before this queue offset are being copied to the end of the log."""
         self._measured_at = 0
@@ -188,7 +188,7 @@ class TimerService:
         return (
             state.raft.is_serving
             and self._runs == state.runs
-            and not self.waiting
+            and not self._taken
             and self._reloaded_to is None
             and self._begin >= state.queues.max_offset(TIMER_TOPIC, 0)
         )
@@ -230,7 +230,7 @@ class TimerService:
                 return
         wheel.forget_before(self._timers.delivered[0])
         offset, position = self._timers.begin
-        if offset >= self._swept_to + _CHUNK_UNITS and not wheel.forget_below(position, 4 * _CHUNK_UNITS):
+        if offset >= self._swept_to + _CHUNK_UNITS and not wheel.forget_replaced(position, 4 * _CHUNK_UNITS):
             self._swept_to = offset
         now_ms = self._due_times.clock.now_ms()
         self._reload(now_ms)
@@ -323,10 +323,18 @@ class TimerService:
             await self._reappend(now_ms)
             if self._taken and not self._timers.is_pending:
                 return now_s  # the rotation waits for messages that are due
+        else:
+            self._pass_recalls()
         self._act_at = now_s if is_full and self._timers.is_pending else now_s + _BATCH_INTERVAL_S
         if self._timers.is_pending:
             return now_s + self._poll_s
         return max(self._act_at, now_s + (self._wheel.next_due_ms() - now_ms) / 1000)
+
+    def _pass_recalls(self) -> None:
+        """Log the progress although no message is due, if that ends recalls whose messages are not in the queue."""
+        reached_ms = min(self._complete_ms, self._wheel.ordered_to, self._wheel.next_due_ms())
+        if self._timers.delivered[0] <= self._timers.first_recalled_ms < reached_ms:
+            self._state.proposer.propose_op(("timer_delivered", reached_ms, -1), self._done)
 
     def _log_clock(self) -> bool:
         """Write the offset between the timer clock and the wall clock to the Raft log, if the offset has changed.

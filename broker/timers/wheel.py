@@ -222,10 +222,15 @@ class TimerWheel:
             return True
         return False
 
+    @property
+    def ordered_to(self) -> int:
+        """The latest due time that `take` can reach now."""
+        return min(self._split_to[1], self.complete_to) - 1
+
     def take(self, until_ms: int, most: int) -> list[Unit]:
         """Remove and return up to `most` messages that are due by `until_ms`, ordered by due time and log position."""
         level = self._levels[2]
-        until_ms = min(until_ms, self._split_to[1] - 1, self.complete_to - 1)
+        until_ms = min(until_ms, self.ordered_to)
         taken: list[Unit] = []
         while len(taken) < most and level.numbers and level.numbers[0] <= until_ms:
             taken += UNIT.iter_unpack(level.take(most - len(taken)))
@@ -257,8 +262,8 @@ class TimerWheel:
                 first_ms = min(first_ms, level.numbers[0] * level.width_ms)
         return nbytes // UNIT_BYTES, first_ms
 
-    def forget_below(self, position: int, most: int) -> bool:
-        """Drop up to `most` of the messages before a log position from each level. Return whether more may be left."""
+    def forget_replaced(self, position: int, most: int) -> bool:
+        """Drop from each level up to `most` entries before a log position. Return whether more may be left."""
         return most in [level.drop_below(position, most) for level in self._levels]
 
     def forget_before(self, due_ms: int) -> None:

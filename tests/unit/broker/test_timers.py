@@ -351,7 +351,7 @@ def test_a_wheel_forgets_only_the_messages_below_a_position(seed: int) -> None:
     wheel.add(b"".join(UNIT.pack(*unit) for unit in units), (0, 0))
     for _ in range(rng.randrange(300)):
         wheel.prepare(290_000, 7)
-    while wheel.forget_below(1_000, 30):
+    while wheel.forget_replaced(1_000, 30):
         pass
     assert len(wheel) == 1_000
     while wheel.prepare(800_000, 100):
@@ -525,12 +525,24 @@ async def test_passed_recalls_are_forgotten_in_parts_and_leave_room(tmp_path: Pa
             node.state.proposer.propose_op(("timer_recalled", START_MS + 1, str(number)), ignore_result)
         node.send_now("T", b"later", FIVE_SECONDS % "a")
         await seconds_until(node, 1)
-        assert timers.recalled_count == 1_000 - 256
+        assert timers.recalled_count == 1_000 - 2 * 256  # at their due time, and with the delivery
         recalls.recall(
             node.conn, "T", node.send_now("T", b"x", FIVE_SECONDS % "b").ext["recallHandle"], recalled.append
         )
         await wait_until(lambda: recalled)
-    assert recalled == ["b"] and timers.recalled_count == 1_000 - 257
+    assert recalled == ["b"] and timers.recalled_count == 1_000 - 2 * 256 - 1
+
+
+async def test_a_recall_ends_at_its_due_time_although_no_message_is_due(tmp_path: Path) -> None:
+    node = node_of(tmp_path, HostClock())
+    async with running(node):
+        node.send_now("T", b"later", FIVE_SECONDS % "a")
+        node.state.proposer.propose_op(("timer_recalled", START_MS + 1_000, "dropped by a rotation"), ignore_result)
+        await wait_until(lambda: node.state.timers.recalled_count == 1)
+        await wait_until(lambda: node.state.timers.recalled_count == 0, limit=2)
+        assert node.state.timers.delivered[0] > START_MS + 1_000 and not bodies(node)
+        await seconds_until(node, 1)
+    assert bodies(node) == [b"later"]
 
 
 async def test_a_send_repeated_after_a_lost_response_can_be_recalled(tmp_path: Path) -> None:
