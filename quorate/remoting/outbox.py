@@ -175,6 +175,13 @@ class Backlog:
         """Whether the server has so little unsent data that it can afford to load large responses into memory."""
         return self._bytes.total < EAGER_BYTES
 
+    @property
+    def is_nearly_full(self) -> bool:
+        return 4 * self._bytes.total >= 3 * self._bytes_max
+
+    def holds_much(self, user: str) -> bool:
+        return self._bytes.by_user.get(user, 0) > self._bytes_max // SMALL_SHARE
+
     def hold(self, connection: SlowConnection, nbytes: int, now: float, *, made_progress: bool, user: str = "") -> None:
         """Record that a connection has `nbytes` of unsent data.
 
@@ -189,8 +196,7 @@ class Backlog:
         self._bytes.add(former, -before)
         self._bytes.add(user, nbytes)
         while self.nbytes > self._bytes_max:
-            little = self._bytes_max // SMALL_SHARE
-            large = (each for each, row in self._held.items() if self._bytes.by_user.get(row[2], 0) > little)
+            large = (each for each, row in self._held.items() if self.holds_much(row[2]))
             next(large, next(iter(self._held))).close(self._reason.format(self.nbytes))
 
     def release(self, connection: SlowConnection) -> None:

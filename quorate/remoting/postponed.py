@@ -1,6 +1,7 @@
 """Limits the memory of the requests that a server itself has postponed, by reading less from their users.
 
-No connection is closed for that, because one-way sends would be lost.
+Closing a connection would lose its one-way sends. So the server also reads less before incomplete requests fill their
+own pool, which then overflows only with those that their clients do not complete.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import trio
 
 from quorate._limits import POSTPONED_BYTES
 from quorate.remoting.connection import Connection
+from quorate.remoting.outbox import Backlog
 from quorate.runtime.env import Clock
 from quorate.runtime.shares import Shares
 
@@ -37,10 +39,11 @@ class _Admission(NamedTuple):
 
 
 class Postponed:
-    """Counts the bytes of postponed requests by user, and admits large frames one by one while the pool is full."""
+    """Counts the bytes of postponed requests by user, and admits large frames one by one while a pool is full."""
 
-    def __init__(self, clock: Clock, bytes_max: int = POSTPONED_BYTES) -> None:
+    def __init__(self, clock: Clock, unfinished: Backlog, bytes_max: int = POSTPONED_BYTES) -> None:
         self._clock = clock
+        self._unfinished = unfinished
         self._bytes_max = bytes_max
         self._bytes = Shares()
         self._admitted: dict[Connection, _Admission] = {}
@@ -51,10 +54,11 @@ class Postponed:
 
     @property
     def is_full(self) -> bool:
-        return self._bytes.total >= self._bytes_max
+        return self._bytes.total >= self._bytes_max or self._unfinished.is_nearly_full
 
     def throttles(self, connection: Connection) -> bool:
-        if not self._is_over(connection.user, 0):
+        user, unfinished = connection.user, self._unfinished
+        if not (self._is_over(user, 0) or (unfinished.is_nearly_full and unfinished.holds_much(user))):
             return False
         return connection not in self._admitted or self._admitted[connection].until <= self._clock.monotonic()
 

@@ -105,7 +105,7 @@ class Requests:
         self.connection = connection
         self._partial = None if connection.is_authenticated else partial
         self._unfinished = unfinished
-        self._postponed = postponed or Postponed(clock)
+        self._postponed = postponed or Postponed(clock, unfinished)
         self._postponed_as = "", 0
         """The user and the bytes with which this connection counts in `_postponed`."""
         self._is_counted = False

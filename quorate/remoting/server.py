@@ -154,7 +154,7 @@ class _Server:
         self.backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self._unfinished = Backlog(limits.unfinished_bytes, UNFINISHED_REASON)
-        self._postponed = Postponed(env.clock, limits.postponed_bytes)
+        self._postponed = Postponed(env.clock, self._unfinished, limits.postponed_bytes)
         self.closes_with_reset = False
         self._take_unparsed = take_unparsed
         self.slices = TimeSlices()
@@ -323,7 +323,7 @@ class _Server:
             began = monotonic()
         is_taken = True
         with self._boundaries.connection(connection.peer_text, connection.close):
-            is_taken = requests.take(data)
+            is_taken = requests.take(b"" if connection.is_closed else data)  # an eviction discards its frame
         if is_taken:
             self._end_read(on_read_done)
         connection.flush()

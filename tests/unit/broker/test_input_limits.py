@@ -284,6 +284,23 @@ async def test_postponed_frames_fill_a_budget_that_slows_their_senders_down(env,
     assert not any(each.is_closed for each in handler.opened)
 
 
+async def test_simultaneous_large_frames_wait_for_room_and_none_is_evicted(env, nursery):
+    async def upload(stream) -> None:
+        await stream.send_parts([frame[:30_000]])
+        await wait_until(lambda: sum(each.received_bytes > 0 for each in handler.opened) == 100)
+        await stream.send_parts([frame[30_000:]])
+
+    listener, handler, handled = await env.net.listen("127.0.0.1", 0), Handler(), []
+    handler.on_frames = lambda _connection, some: handled.extend(some)
+    limits = Limits(unfinished_bytes=2_000_000, postponed_bytes=1_000_000, read_bytes=4_096)
+    address = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
+    frame = encode_command(Command(ECHO, 1, body=bytes(60_000)))
+    for stream in [await env.net.dial(*address) for _ in range(100)]:
+        nursery.start_soon(upload, stream)
+    await wait_until(lambda: len(handled) + sum(each.is_closed for each in handler.opened) == 100)
+    assert len(handled) == 100
+
+
 async def test_a_slow_upload_delays_others_for_a_limited_time_and_no_waiting_frame_is_lost(env, nursery):
     def on_frames(connection, some):
         if is_open.is_set():
