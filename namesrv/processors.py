@@ -353,9 +353,9 @@ class Processors:
     def _delete_topic(self, request: Command, connection: Connection) -> bytes:
         topic = require(request.ext, "topic", str)
         cluster = optional(request.ext, "clusterName", str, "")
-        self._routes.delete_topic(topic, cluster or None)
+        if self._routes.delete_topic(topic, cluster or None):
+            self._log.info("topic deleted from routes", topic=topic, cluster=cluster or None, peer=connection.peer_text)
         self._access.auditor(connection, f"DELETE_TOPIC_IN_NAMESRV {topic}")()
-        self._log.info("topic deleted from routes", topic=topic, cluster=cluster or None, peer=connection.peer_text)
         return encode_response(request, ResponseCode.SUCCESS)
 
     # ----------------------------------------------------------------------------------------------------- permissions

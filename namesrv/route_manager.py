@@ -582,21 +582,22 @@ class RouteManager:
     def topic_count(self, broker_name: str) -> int:
         return len(self._down.get(broker_name, ())) or sum(broker_name in queues for queues in self._topics.values())
 
-    def delete_topic(self, topic: str, cluster: str | None = None) -> None:
+    def delete_topic(self, topic: str, cluster: str | None = None) -> bool:
         """Remove a topic's route, or only its queues in `cluster`. A later broker registration can restore the
-        route."""
+        route. Return whether there was anything to remove."""
         for down in self._down.values():
             down.pop(topic, None)
         queues = self._topics.get(topic)
         if queues is None:
-            return
-        names = self._clusters.get(cluster, {}) if cluster else queues
+            return False
+        names, count = self._clusters.get(cluster, {}) if cluster else queues, len(queues)
         for name in list(names):
             if queues.pop(name, None) is not None:
                 self._groups[name].is_edited = True
         if not queues:
             del self._topics[topic]
             self._names.discard(topic)
+        return len(queues) < count
 
 
 def _writable(queues: QueueData | None) -> int:

@@ -25,6 +25,7 @@ from broker.remoting.responses import (
 from broker.stats import GROUP_GET_NUMS
 from broker.steps import in_parts
 from broker.storage.store_times import earliest_store_time, store_time_at
+from quorate._limits import UNSENT_BYTES
 from quorate.remoting.bodies import (
     ConsumerOffsetTable,
     ConsumeStats,
@@ -315,6 +316,9 @@ class ProgressProcessor:
                 remark = f"the client does not support this feature, version={member.version}"
                 return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         data = encode_reset_offset(body, list_form=request.language == "CPP")
+        if len(data) * len(group.members) > UNSENT_BYTES:
+            remark = f"group {group.name} has too many members and queues: turn useServerSideResetOffset on"
+            return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         for caller in list(group.members):
             ext = {
                 "topic": wanted.topic,

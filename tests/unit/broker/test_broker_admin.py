@@ -816,7 +816,7 @@ async def test_large_messages_beyond_a_response_are_not_read(
     assert len(positions) == 3
 
 
-async def test_resets_by_the_clients_themselves(rig: ProcessorRig) -> None:
+async def test_resets_by_the_clients_themselves(rig: ProcessorRig, monkeypatch) -> None:
     rig.broker.settings.server_side_reset = False
     client = RigConnection(("127.0.0.1", 50002))
     rig.tell(RequestCode.HEART_BEAT, {}, heartbeat("cA"), conn=client)
@@ -833,6 +833,9 @@ async def test_resets_by_the_clients_themselves(rig: ProcessorRig) -> None:
         (command,) = client.pushed
         assert command.code == RequestCode.RESET_CONSUMER_CLIENT_OFFSET
         assert bytes(command.body).startswith(form) and b":1" in bytes(command.body)
+    monkeypatch.setattr("broker.remoting.progress.UNSENT_BYTES", 10)
+    assert "too many members" in rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, ext).remark
+    assert len(client.pushed) == 1
 
 
 async def test_too_many_calls_are_answered_busy(rig: ProcessorRig) -> None:
