@@ -105,7 +105,7 @@ class TimerService:
         self._begin = 0
         """All timer messages before this queue offset have been delivered, or copied to the end of the queue."""
         self._swept_to = 0
-        """The wheel has no entry from before this queue offset. Without this sweep, rotations would multiply entries."""
+        """The wheel has no entries before this queue offset. Without the sweep, rotations would multiply them."""
         self._rotate_to = 0
         """Undelivered messages before this queue offset are being copied to the end of the log."""
         self._measured_at = 0
