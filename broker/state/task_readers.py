@@ -10,7 +10,6 @@ of the commit. Any other range has a `Credit`, and one whose filter is unknown c
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, filterfalse
 from operator import itemgetter
@@ -96,7 +95,7 @@ class TaskReaders:
         """The estimated memory of those rows."""
         self._credits: dict[str, dict[str, dict[int, list[list[Any]]]]] = {}
         """By topic, group and queue id, the fields of each `Credit` above `checked_to`, oldest first."""
-        self._credit_bytes: dict[str, Counter[str]] = {}
+        self._credit_bytes: dict[str, dict[str, int]] = {}
         self.credit_bytes = 0
         """The estimated memory of the credits, which `_credit_bytes` has by topic and group."""
         self._checked: dict[str, dict[int, int]] = {}
@@ -156,15 +155,16 @@ class TaskReaders:
         return min(start, _END(rows[-1])) if rows else start
 
     def credit_bytes_of(self, group: str, topic: str) -> int:
-        return self._credit_bytes[topic][group] if topic in self._credit_bytes else 0
+        return self._credit_bytes.get(topic, {}).get(group, 0)
 
     def _count(self, group: str, topic: str, nbytes: int) -> None:
         if nbytes:
-            self._credit_bytes.setdefault(topic, Counter())[group] += nbytes
+            groups = self._credit_bytes.setdefault(topic, {})
+            groups[group] = groups.get(group, 0) + nbytes
             self.credit_bytes += nbytes
 
     def _uncount(self, topic: str) -> None:
-        self.credit_bytes -= self._credit_bytes.pop(topic, Counter()).total()
+        self.credit_bytes -= sum(self._credit_bytes.pop(topic, {}).values())
 
     def checked_to(self, topic: str, queue_id: int) -> int:
         """Return the offset below which the skipped tasks of a filtered topic have been counted."""
@@ -209,10 +209,15 @@ class TaskReaders:
         if not subscribed and backlog is None:  # an earlier release has recorded the finished tasks in these offsets
             return
         lowest, no_offsets = ({} if was_filtered else _slowest(subscribed)).get, list[int]()
+        self._unshare(topic)
         with uncollected():
             for group, row in sorted(rows.items()):
                 ahead = ((at, low, end, no_offsets) for at in sorted(row) if (end := row[at]) > (low := lowest(at, 0)))
-                self._credit_ranges(group, topic, None, ahead)
+                if group in self._credits.get(topic, ()):  # otherwise there is nothing to merge, which saves time
+                    self._credit_ranges(group, topic, None, ahead)
+                elif first := {at: [[low, end, None, excluded]] for at, low, end, excluded in ahead}:
+                    self._credits.setdefault(topic, {})[group] = first
+                    self._count(group, topic, CREDIT_BYTES * len(first))
                 self._credit_windows(group, topic, None)
 
     def _end(self, _term: int, topic: str) -> None:
@@ -322,7 +327,7 @@ class TaskReaders:
             if rows := self._filters.get(topic, {}).pop(group, None):
                 self.filter_bytes -= _bytes_in([rows])
             self._credits.get(topic, {}).pop(group, None)
-            self.credit_bytes -= self._credit_bytes.get(topic, Counter()).pop(group, 0)
+            self.credit_bytes -= self._credit_bytes.get(topic, {}).pop(group, 0)
 
     def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
         self.filter_bytes -= _bytes_in(self._filters.get(topic, {}).values())
