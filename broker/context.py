@@ -223,7 +223,16 @@ class BrokerContext:
         )
         self.quotas = self.sends.quotas
         self.send_backs = SendBackService(
-            state, due_times, clients, self.subscribers, self.stats, self.jobs, access, self.sends.parked
+            state,
+            due_times,
+            clients,
+            self.subscribers,
+            self.stats,
+            self.jobs,
+            access,
+            self.sends.parked,
+            loop.turns,
+            self.quotas,
         )
         relay = ReplyRelay(state, loop, self.requesters, decode_reply)
         self.replies = ReplyService(state, self.settings, self.sends, relay)

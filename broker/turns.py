@@ -69,9 +69,14 @@ class FairQueue:
             return
         before = proposals.operation_bytes
         call(*args)
-        if proposals.operation_bytes - before >= LARGE_OPERATIONS_BYTES and user not in self._suspended:
+        if proposals.operation_bytes - before >= LARGE_OPERATIONS_BYTES:
+            self.suspend(user)
+
+    def suspend(self, user: str) -> None:
+        """Make no call of a user until the entries that are in flight now have been committed."""
+        if self.proposals is not None and user not in self._suspended:
             self._suspended[user] = self._calls.pop(user, deque())
-            proposals.after_in_flight(lambda _failure: self._resume(user))
+            self.proposals.after_in_flight(lambda _failure: self._resume(user))
 
     def _resume(self, user: str) -> None:
         if calls := self._suspended.pop(user):
@@ -121,6 +126,14 @@ class Turns:
             self._waiting.call(user, serve, None)
             slices.spent += self._monotonic() - now
         elif call := self._postponed(user, serve, nbytes):
+            self._waiting.add(user, call)
+        else:
+            serve(BUSY)
+
+    def take_after_commit(self, user: str, serve: Done, nbytes: int) -> None:
+        """Like `take`, but the user's next turn begins only once the entries in flight are committed."""
+        if call := self._postponed(user, serve, nbytes):
+            self._waiting.suspend(user)
             self._waiting.add(user, call)
         else:
             serve(BUSY)

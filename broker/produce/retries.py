@@ -17,7 +17,7 @@ from broker.produce.policy import invalid_size
 from broker.produce.spent_properties import ERROR_TEXT, ERROR_TYPE, pairs_of_retry
 from broker.produce.target import Target, delayed
 from broker.service import LOG_UNAVAILABLE, Caller, Done, ErrorCode, Failure, failure_of
-from broker.shares import RecentRows, text_bytes, user_of
+from broker.shares import RecentRows, Shares, text_bytes, user_of
 from broker.state.groups import retry_topic_config, validate_retry_topic
 from broker.state.origins import carried_position
 from broker.state.topics import dlq_topic, one_queue_topic, retry_topic
@@ -31,7 +31,7 @@ from broker.storage.records import (
 )
 from broker.turns import BUSY
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate._limits import ERROR_TEXT_CHARS, ERROR_TYPE_CHARS
+from quorate._limits import COPIED_BYTES, ERROR_TEXT_CHARS, ERROR_TYPE_CHARS
 from quorate.access.control import Principal
 from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -45,8 +45,10 @@ if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.consume.subscribers import Subscribers
     from broker.produce.due_times import DueTimes
+    from broker.produce.quotas import Quotas
     from broker.state.machine import BrokerState
     from broker.stats import BrokerStats
+    from broker.turns import Turns
 
 
 VERSION_READS_LONG_TOPICS: Final = 413
@@ -163,6 +165,11 @@ class SendBack:
     is_named: bool = True
     """Whether the client has named `position`. Checking that a record begins there can take milliseconds."""
 
+    @property
+    def nbytes(self) -> int:
+        """The memory that the request takes while it waits."""
+        return SEND_BYTES + text_bytes(self.error_type + self.error_text + self.origin_topic)
+
 
 def _dead_letter_properties(
     pairs: dict[bytes, bytes], added: dict[bytes, bytes], request: SendBack, limit: int
@@ -206,8 +213,14 @@ class SendBackService:
         jobs: Jobs,
         access: AccessService,
         parked: ParkedSends,
+        turns: Turns,
+        quotas: Quotas,
     ) -> None:
         self._parked = parked
+        self._turns = turns
+        self._quotas = quotas
+        self._uncommitted = Shares()
+        """The bytes of each user's copies. A small request can cause a large one."""
         self._state = state
         self._due_times = due_times
         self._access = access
@@ -243,6 +256,16 @@ class SendBackService:
             done(group)
             return
 
+        def retry(busy: Failure | None) -> None:
+            if busy is None:
+                self._send_back(caller, principal, request, done, from_disk)
+            else:
+                done(busy)
+
+        if (user := user_of(principal)) and self._uncommitted.by_user.get(user, 0) >= COPIED_BYTES:
+            self._turns.take_after_commit(user, retry, request.nbytes + len(from_disk or b""))
+            return
+
         async def read_and_retry() -> None:
             data = await state.reader.read_message_cold(position, is_named=is_named)
             self._send_back(caller, principal, request, done, data or b"")
@@ -254,7 +277,7 @@ class SendBackService:
         elif from_disk is not None or not state.reader.is_cold(position):
             may_exist = state.reader.is_damaged(position)
             done(LOG_UNAVAILABLE if may_exist else Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
-        elif not self._jobs.start(read_and_retry, done, caller.peer_text, user=user_of(principal)):
+        elif not self._jobs.start(read_and_retry, done, caller.peer_text, user=user):
             done(TOO_MANY_READS)
 
     def _validate(self, request: SendBack) -> SubscriptionGroupConfig | Failure:
@@ -290,7 +313,7 @@ class SendBackService:
 
         The group's retry or dead-letter topic is created if needed.
         """
-        state, name = self._state, request.group
+        state, name, user = self._state, request.group, user_of(principal)
         if state.tables.is_dropped(record.topic, record):
             state.proposer.after_in_flight(done)  # the deletion or purge of its topic may never be committed
             return
@@ -300,10 +323,10 @@ class SendBackService:
             return
         if (origin := record.topic.decode()) in state.holds and not state.offsets.has_offsets(name, origin):
             denied = self._access.check_consume(principal, name, [origin])  # it admits the subscription
-            if denied is not None or self._subscribers.postpone(name, origin, user_of(principal)):
+            if denied is not None or self._subscribers.postpone(name, origin, user):
                 done(denied or BUSY)
                 return
-            self._subscribers.subscribe(name, origin, user_of(principal))  # only a subscriber's copies are held
+            self._subscribers.subscribe(name, origin, user)  # only a subscriber's copies are held
             state.proposer.log_offsets()
         stored = record
         record = record._replace(reconsume_times=max(0, record.reconsume_times, request.local_retries))
@@ -312,8 +335,7 @@ class SendBackService:
         topic = one_queue_topic(dlq_topic(name)) if dead else retry_topic_config(group, unit_mode=request.unit_mode)
         topic = self._access.within_width(principal, topic)
         retry = partial(self._send_back, caller, principal, request, done, None)  # it does not keep the message
-        nbytes = SEND_BYTES + text_bytes(request.error_type + request.error_text + request.origin_topic)
-        if self._parked.park_copy(user_of(principal), topic, nbytes, retry, done):
+        if self._parked.park_copy(user, topic, request.nbytes, retry, done):
             return
         self._stats.count_send_back(_counted_topic(state, request.origin_topic, origin), name)
         preferred = 0 if dead else self._rng.randrange(group.retry_queue_nums)
@@ -321,10 +343,8 @@ class SendBackService:
         levels = self._due_times.levels
         delay_ms = levels[min(level, len(levels)) - 1] if request.delay_ms is None else request.delay_ms
         delay_s = math.inf if dead else delay_ms / 1000
-        finish = self._recent.begin(
-            user_of(principal), (name, request.position, request.delay_level, dead), delay_s, done, request.failed_ms
-        )
-        if finish is None:
+        key = name, request.position, max(-1, request.delay_level), dead
+        if (finish := self._recent.begin(user, key, delay_s, done, request.failed_ms)) is None:
             return
 
         def count(target: Target, failure: Failure | None) -> None:
@@ -334,13 +354,14 @@ class SendBackService:
 
         queue_id = state.topics.queue_to_write(topic.topic_name, preferred)
         assert queue_id is not None
-        target = self._target(user_of(principal), record, request, queue_id, level, dead=dead)
+        refused = self._quotas.charge(caller, topic.topic_name, record.body, is_batch=False) if user else None
+        target = refused or self._target(user, record, request, queue_id, level, dead=dead)
         if isinstance(target, Failure):
             finish(target)
         else:
             first = carried_position(stored, target.topic)
             with state.log_reserve.share(principal, record.size):
-                self._store(partial(count, target) if dead else finish, record, target, first)
+                self._store(user, partial(count, target) if dead else finish, record, target, first)
 
     def _why_unreadable(self, group_name: str, version: int) -> str | None:
         """Return an error message if some client of the group could not read the group's retry topic, else None.
@@ -403,7 +424,7 @@ class SendBackService:
         )
         return delayed(topic, queue_id, level, pairs)
 
-    def _store(self, done: Done, record: Record, target: Target, first: int) -> None:
+    def _store(self, user: str, done: Done, record: Record, target: Target, first: int) -> None:
         """Append a copy of `record` to `target`, whose topic must exist. It carries the position `first`."""
         if len(target.properties) > self._config.max_properties_bytes:
             done(invalid_size(self._config))
@@ -425,4 +446,5 @@ class SendBackService:
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))
         else:
-            staged.callbacks.append(done)
+            self._uncommitted.add(user, size := record.size)
+            staged.callbacks += lambda _failure: self._uncommitted.add(user, -size), done

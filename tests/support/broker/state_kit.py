@@ -23,6 +23,7 @@ from broker.jobs import Jobs
 from broker.loop import NodeLoop
 from broker.produce.due_times import DueTimes
 from broker.produce.pending_topics import ParkedSends
+from broker.produce.quotas import Quotas
 from broker.produce.retries import SendBackService
 from broker.produce.service import SendService
 from broker.remoting.send import SendProcessor
@@ -268,6 +269,8 @@ def send_backs_of(node: Node) -> SendBackProcessor:
         jobs,
         access,
         ParkedSends(state, Mock(), None),
+        node.loop.turns,
+        Quotas(state.env.clock.monotonic),
     )
     return SendBackProcessor(state, node.loop, service)
 

@@ -274,3 +274,36 @@ async def test_no_request_leaves_a_message_in_a_reference_cycle(tmp_path: Path) 
             gc.set_debug(0)
             gc.garbage.clear()
         assert max(map(len, kept), default=0) < len(body)
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+async def test_a_burst_of_send_backs_leaves_few_copies_uncommitted(tmp_path: Path, is_forwarded: bool) -> None:
+    def send_back(level: int) -> Request:
+        return Request(RequestCode.CONSUMER_SEND_MSG_BACK, {"group": G, "offset": position, "delayLevel": level})
+
+    def measure(*arguments, **keywords):
+        result = append(*arguments, **keywords)
+        uncommitted.append(raft.end_position - raft.committed_position)
+        return result
+
+    async with secured(tmp_path) as rig:
+        position = position_of(await rig.ok("root", send(body=bytes(400_000))))
+        await rig.ok("consumer", send_back(18))
+        raft, proposer, uncommitted = rig.broker().raft, rig.broker().state.proposer, []
+        append, proposer.append = proposer.append, measure
+        at = rig.follower if is_forwarded else rig.leader
+        responses = [rig.in_background("consumer", send_back(level), at) for level in range(3, 18)]
+        await wait_until(lambda: all(responses))
+        assert [each.code for (each,) in responses] == [ResponseCode.SUCCESS] * len(uncommitted)
+        assert max(uncommitted) < _limits.COPIED_BYTES + 410_000
+
+
+async def test_the_copies_of_send_backs_count_towards_the_quotas(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        ext = {"group": G, "offset": position_of(await rig.ok("root", send(body=bytes(60_000))))}
+        rig.broker().quotas.change(0, 0, 0, 1_000)
+        for level in (-1, -2):  # the second is a duplicate
+            await rig.ok("consumer", Request(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "delayLevel": level}))
+        await rig.ok("consumer", Request(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "delayLevel": 5}))
+        response = await rig.ask("consumer", Request(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "delayLevel": 6}))
+        assert response.remark.startswith("[QUOTA]")
