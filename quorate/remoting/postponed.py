@@ -50,7 +50,7 @@ class Postponed:
         self.waiting: set[Connection] = set()
         """The connections in `admit`. They are not idle, because it is the server that does not read."""
         self._freed = trio.Event()
-        self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._queues: WeakValueDictionary[tuple[str, bool], trio.Lock] = WeakValueDictionary()
 
     @property
     def is_full(self) -> bool:
@@ -75,12 +75,16 @@ class Postponed:
     async def admit(self, connection: Connection, frame_bytes: int) -> None:
         """Wait until there is room for the frames of this connection and of its user's connections before it.
 
-        Admitting all at once would overfill the budget for unfinished frames. A stalled one soon stops counting.
+        Admitting all at once would overfill the budget for unfinished frames. A stalled one soon stops counting. The
+        largest frames have a queue and room of their own, because their uploads can take seconds.
         """
         self.waiting.add(connection)
+        is_only_unfinished = not self._is_over(connection.user, 0)
         try:
-            async with self._queues.setdefault(connection.user, trio.Lock()):
+            async with self._queues.setdefault((connection.user, self._is_huge(frame_bytes)), trio.Lock()):
                 while not connection.is_closed and not self._try_admit(connection, frame_bytes):
+                    if is_only_unfinished and not self.is_full:
+                        break  # otherwise slow uploads would take turns, although there is room for many
                     if self._freed.is_set():
                         self._freed = trio.Event()
                     with self._clock.move_on_after(_ADMITTED_S):
@@ -89,10 +93,14 @@ class Postponed:
             self.waiting.remove(connection)
             connection.last_activity = self._clock.monotonic()
 
+    def _is_huge(self, frame_bytes: int) -> bool:
+        return frame_bytes > self._bytes_max // _SPARED_SHARE
+
     def _try_admit(self, connection: Connection, frame_bytes: int) -> bool:
         user, now = connection.user, self._clock.monotonic()
         self._admitted = {each: row for each, row in self._admitted.items() if row.until > now}
-        if self._is_over(user, sum(row.weight(now) for each, row in self._admitted.items() if each.user == user)):
+        own, is_huge = (row for each, row in self._admitted.items() if each.user == user), self._is_huge(frame_bytes)
+        if self._is_over(user, sum(row.weight(now) for row in own if self._is_huge(row.nbytes) == is_huge)):
             return False
         self._admitted[connection] = _Admission(frame_bytes, now, now + _ADMITTED_S)
         return True

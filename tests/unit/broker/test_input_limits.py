@@ -301,6 +301,18 @@ async def test_simultaneous_large_frames_wait_for_room_and_none_is_evicted(env, 
     assert len(handled) == 100
 
 
+async def test_a_small_frame_does_not_wait_behind_huge_ones(env, nursery):
+    listener, handler = await env.net.listen("127.0.0.1", 0), Handler()
+    limits = Limits(unfinished_bytes=2_000_000, postponed_bytes=1_000_000, read_bytes=4_096)
+    host, port = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
+    for stream in [await env.net.dial(host, port) for _ in range(40)]:
+        await stream.send_parts([encode_command(Command(ECHO, 1, body=bytes(400_000)))[:50_000]])
+    await wait_until(lambda: sum(each.received_bytes for each in handler.opened) > 1_500_000)
+    async with open_client(env, log=LOG) as client:
+        with env.clock.fail_after(0.9):
+            await client.call(f"{host}:{port}", ECHO, {}, bytes(15_000))
+
+
 async def test_a_slow_upload_delays_others_for_a_limited_time_and_no_waiting_frame_is_lost(env, nursery):
     def on_frames(connection, some):
         if is_open.is_set():
