@@ -130,8 +130,12 @@ class Turns:
         else:
             serve(BUSY)
 
+    def suspend(self, user: str) -> None:
+        """End a user's turn. Its next one begins once the entries in flight are committed."""
+        self._waiting.suspend(user)
+
     def take_after_commit(self, user: str, serve: Done, nbytes: int) -> None:
-        """Like `take`, but the user's next turn begins only once the entries in flight are committed."""
+        """Like `take`, after `suspend`."""
         if call := self._postponed(user, serve, nbytes):
             self._waiting.suspend(user)
             self._waiting.add(user, call)

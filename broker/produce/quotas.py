@@ -49,14 +49,24 @@ class Quotas:
             (self.topic_bytes, topic, nbytes, "topic", "bytes"),
         ):
             if not rate.allows(key, units, now):
-                self.rejected[whose] += 1
-                return Failure(
-                    ErrorCode.OVERLOADED,
-                    f"[QUOTA]start flow control for a while: this {whose} may send {rate.per_second} {what} a second, "
-                    "nothing was stored",
-                )
+                return self._reject(rate, whose, what)
         self.count(caller, topic, messages, nbytes)
         return None
+
+    def charge_copy(self, topic: str, nbytes: int) -> Failure | None:
+        """Like `charge`, for a copy that the broker stores on request. It counts only towards its topic's bytes."""
+        if not self.topic_bytes.allows(topic, nbytes, now := self._monotonic()):
+            return self._reject(self.topic_bytes, "topic", "bytes")
+        self.topic_bytes.take(topic, nbytes, now)
+        return None
+
+    def _reject(self, rate: Rate, whose: str, what: str) -> Failure:
+        self.rejected[whose] += 1
+        return Failure(
+            ErrorCode.OVERLOADED,
+            f"[QUOTA]start flow control for a while: this {whose} may send {rate.per_second} {what} a second, "
+            "nothing was stored",
+        )
 
     def client_allowance(self, caller: Caller) -> tuple[int, int]:
         """Return the (messages, bytes) that the client's quotas allow now. Report what is sent with `count`."""

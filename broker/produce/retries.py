@@ -262,7 +262,7 @@ class SendBackService:
             else:
                 done(busy)
 
-        if (user := user_of(principal)) and self._uncommitted.by_user.get(user, 0) >= COPIED_BYTES:
+        if self._must_wait(user := user_of(principal)):
             self._turns.take_after_commit(user, retry, request.nbytes + len(from_disk or b""))
             return
 
@@ -279,6 +279,9 @@ class SendBackService:
             done(LOG_UNAVAILABLE if may_exist else Failure(ErrorCode.FAILED, f"{MESSAGE_GONE}, {position}"))
         elif not self._jobs.start(read_and_retry, done, caller.peer_text, user=user):
             done(TOO_MANY_READS)
+
+    def _must_wait(self, user: str) -> bool:
+        return bool(user) and self._uncommitted.by_user.get(user, 0) >= COPIED_BYTES
 
     def _validate(self, request: SendBack) -> SubscriptionGroupConfig | Failure:
         """Return the consumer group's configuration, or the reason to reject the request."""
@@ -343,7 +346,7 @@ class SendBackService:
         levels = self._due_times.levels
         delay_ms = levels[min(level, len(levels)) - 1] if request.delay_ms is None else request.delay_ms
         delay_s = math.inf if dead else delay_ms / 1000
-        key = name, request.position, max(-1, request.delay_level), dead
+        key = name, request.position, -1 if dead else request.delay_level, dead
         if (finish := self._recent.begin(user, key, delay_s, done, request.failed_ms)) is None:
             return
 
@@ -354,7 +357,7 @@ class SendBackService:
 
         queue_id = state.topics.queue_to_write(topic.topic_name, preferred)
         assert queue_id is not None
-        refused = self._quotas.charge(caller, topic.topic_name, record.body, is_batch=False) if user else None
+        refused = self._quotas.charge_copy(topic.topic_name, len(record.body)) if user else None
         target = refused or self._target(user, record, request, queue_id, level, dead=dead)
         if isinstance(target, Failure):
             finish(target)
@@ -448,3 +451,5 @@ class SendBackService:
         else:
             self._uncommitted.add(user, size := record.size)
             staged.callbacks += lambda _failure: self._uncommitted.add(user, -size), done
+            if self._must_wait(user):  # its next request then keeps its place and its deadline
+                self._turns.suspend(user)

@@ -298,7 +298,7 @@ async def test_a_burst_of_send_backs_leaves_few_copies_uncommitted(tmp_path: Pat
         assert max(uncommitted) < _limits.COPIED_BYTES + 410_000
 
 
-async def test_the_copies_of_send_backs_count_towards_the_quotas(tmp_path: Path) -> None:
+async def test_the_copies_of_send_backs_count_towards_their_topics_quota(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         ext = {"group": G, "offset": position_of(await rig.ok("root", send(body=bytes(60_000))))}
         rig.broker().quotas.change(0, 0, 0, 1_000)
