@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from broker.sql92.filters import Filter
-from broker.storage.records import UNIT, UNIT_BYTES, UNIT_NUMBERS, numbers_of, properties_start
+from broker.storage.records import UNIT, UNIT_BYTES, UNIT_NUMBERS, UNIT_TAG, numbers_of, properties_start
 from quorate._native import hot
 
 UNITS_SCANNED_MAX: Final = 800
@@ -28,12 +28,11 @@ Copying the bytes between them is cheaper than a second read.
 """
 _READ_MAX: Final = 65_536
 _SIZE: Final = 2
-_TAGS_CODE: Final = 4
-"""Where the message size and the low half of the tag hash are in a ConsumeQueue entry, counted in 32-bit words."""
+"""Where the message size is in a ConsumeQueue entry, counted in 32-bit words."""
 
 
 def pick_each(
-    units: bytes, codes: frozenset[int] | None, count: int, total: int, messages_max: int, bytes_max: int
+    units: bytes, codes: frozenset[bytes] | None, count: int, total: int, messages_max: int, bytes_max: int
 ) -> tuple[bytes, int, int]:
     """Filter the ConsumeQueue entries `units` by tag hash. `codes` holds the accepted hashes, or is None for all.
 
@@ -42,10 +41,10 @@ def pick_each(
 
     Returns (selected entries, new total in bytes, number of entries scanned).
     """
-    numbers = numbers_of(units)
+    sizes = numbers_of(units)[_SIZE::UNIT_NUMBERS]
     found: list[bytes] = []
     at = 0
-    for size, code in zip(numbers[_SIZE::UNIT_NUMBERS], numbers[_TAGS_CODE::UNIT_NUMBERS], strict=True):
+    for size, (code,) in zip(sizes, UNIT_TAG.iter_unpack(units), strict=True):
         if codes is None or code in codes:
             if count and (count == messages_max or total + size > bytes_max):
                 break

@@ -19,7 +19,7 @@ from broker.consume.subscriptions import WaitingSlots
 from broker.service import Caller
 from broker.sql92.filters import Filter
 from broker.steps import PART_ROWS, Stepper, Steps
-from broker.storage.records import UNIT
+from broker.storage.records import UNIT_TAG
 from quorate._limits import WAITING_POLLS
 
 SWEEP_INTERVAL_S: Final = 1.0
@@ -44,7 +44,7 @@ class Parked(Struct):
     deadline: float
     resume: Callable[[], None]
     """Runs the pull again, this time without waiting."""
-    codes: frozenset[int] | None = None
+    codes: frozenset[bytes] | None = None
     """The tag hashes that the pull accepts, or None for all."""
     user: str = ""
     has_match: Callable[[Parked], bool] | None = None
@@ -102,7 +102,7 @@ class LongPollTable:
         if waiting is None:
             return
         keep = []
-        codes: frozenset[int] | None = None
+        codes: frozenset[bytes] | None = None
         for parked in waiting:
             may_wait = not parked.user or self._tests[parked.user] <= TAG_TESTS_MAX
             if may_wait and parked.offset >= max_offset:
@@ -111,7 +111,7 @@ class LongPollTable:
                 continue
             if may_wait and parked.codes is not None:
                 if codes is None:
-                    codes = frozenset(tags_code & 0xFFFFFFFF for _at, _size, tags_code in UNIT.iter_unpack(units))
+                    codes = frozenset(code for (code,) in UNIT_TAG.iter_unpack(units))
                 if parked.user:
                     self._tests[parked.user] += _TESTS_PER_PULL + min(len(parked.codes), len(codes))
                 if parked.codes.isdisjoint(codes):

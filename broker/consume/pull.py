@@ -661,7 +661,7 @@ class PullService:
             pull.done(self._found(pull, next_offset, count, nbytes, parts, units if is_zero_copy else b""))
 
     def _select(
-        self, pull: _Pull, units: bytes, codes: frozenset[int] | None, messages_max: int, bytes_max: int
+        self, pull: _Pull, units: bytes, codes: frozenset[bytes] | None, messages_max: int, bytes_max: int
     ) -> tuple[bytes, int, int]:
         """Select the messages for a pull by tag hash. `codes` holds the accepted hashes, or is None for all.
 

@@ -13,7 +13,7 @@ from broker.shares import Shares, text_bytes
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.task_readers import Filters
-from broker.storage.records import find_property
+from broker.storage.records import find_property, tag_key
 from quorate._limits import FILTER_CHARS, WAITING_FILTER_CHARS
 from quorate.remoting.codes import SQL92, TAG
 from quorate.remoting.message import java_hash
@@ -30,7 +30,7 @@ JAVA_BLANKS: Final = "".join(map(chr, range(33)))
 _CACHED_CHARS_MAX: Final = 1_048_576
 _ENTRY_CHARS: Final = 256
 """The cache counts each expression as this much longer, for the memory of its entry."""
-_cache: dict[str, frozenset[int] | None] = {}
+_cache: dict[str, frozenset[bytes] | None] = {}
 _cached_chars = 0
 
 
@@ -78,8 +78,8 @@ def split_tags(expression: str | None) -> list[str]:
     return [tag for tag in (part.strip(JAVA_BLANKS) for part in expression.split("||")) if tag]
 
 
-def tag_hashes(expression: str | None) -> frozenset[int] | None:
-    """Return the set of tag hashes (low 32 bits) that a tag expression accepts, or None if it accepts all messages.
+def tag_hashes(expression: str | None) -> frozenset[bytes] | None:
+    """Return the `tag_key` of each tag that an expression accepts, or None if it accepts all messages.
 
     Results are cached.
     """
@@ -91,7 +91,7 @@ def tag_hashes(expression: str | None) -> frozenset[int] | None:
     except KeyError:
         pass
     tags = split_tags(expression)
-    hashes = frozenset(java_hash(tag) & 0xFFFFFFFF for tag in tags) if tags and ALL not in tags else None
+    hashes = frozenset(tag_key(java_hash(tag)) for tag in tags) if tags and ALL not in tags else None
     if _cached_chars >= _CACHED_CHARS_MAX:
         _cache.clear()
         _cached_chars = 0
@@ -216,5 +216,5 @@ class Subscription:
         return None
 
     @property
-    def hashes(self) -> frozenset[int] | None:
+    def hashes(self) -> frozenset[bytes] | None:
         return tag_hashes(self.expression) if self.expression_type == TAG else None

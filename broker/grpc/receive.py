@@ -29,7 +29,7 @@ from broker.shares import user_of
 from broker.state.pop_leases import Receiver
 from broker.state.topics import is_forbidden_to_send
 from broker.steps import Steps
-from broker.storage.records import decode_record, find_property
+from broker.storage.records import decode_record, find_property, tag_key
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.arrivals import RESPONSES_MAX
@@ -258,10 +258,10 @@ class ReceiveHandler:
             done(None)
 
 
-def _only_hash_matches(record: bytes, tags: frozenset[str], hashes: frozenset[int]) -> bool:
+def _only_hash_matches(record: bytes, tags: frozenset[str], hashes: frozenset[bytes]) -> bool:
     """The queue's index has only a tag's hash, and gRPC clients do not compare the text."""
     tag = (find_property(decode_record(record).properties, b"TAGS\x01") or b"").decode(errors="replace")
-    return tag not in tags and java_hash(tag) & 0xFFFFFFFF in hashes
+    return tag not in tags and tag_key(java_hash(tag)) in hashes
 
 
 def _validate(

@@ -29,7 +29,7 @@ from broker.state.machine import BrokerState
 from broker.state.pop_batches import RELEASED_MS, Batch, BatchKey, QueueKey
 from broker.state.pop_order import Window
 from broker.storage.queue_state import QueueState
-from broker.storage.records import UNIT, UNIT_BYTES
+from broker.storage.records import UNIT, UNIT_BYTES, tag_key
 from quorate.remoting.attributes import PRIORITY_FACTOR
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -42,7 +42,7 @@ _OFFSETS: Final = struct.Struct(">I16xqq")
 class MessageFilter:
     """A pop's filter, by tags or by SQL92. With neither, every message matches."""
 
-    codes: frozenset[int] | None = None
+    codes: frozenset[bytes] | None = None
     """The accepted tag hashes (their low 32 bits), or None if there is no tag filter."""
     sql92: Filter | None = None
     own: Filter | None = None
@@ -301,7 +301,7 @@ class Selector:
                 count = min(count, -staged)
                 units = self._queues.units(selection.topic, selection.queue_id, first, count)
             for offset, (position, size, tags_code) in enumerate(UNIT.iter_unpack(units), first):
-                if codes is None or (tags_code & 0xFFFFFFFF) in codes or offset in wanted.offsets:
+                if codes is None or tag_key(tags_code) in codes or offset in wanted.offsets:
                     nbytes += size
                     if nbytes > bytes_max and messages:
                         selection.next_offset = offset

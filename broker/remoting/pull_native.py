@@ -67,7 +67,7 @@ class CachedPull(NamedTuple):
     messages_max: int
     signature: SignatureCheck | None
     """None only if access control is off."""
-    codes: frozenset[int] | None
+    codes: frozenset[bytes] | None
     """The tag hashes that the pull accepts, or None for all."""
     wait_s: float | None
     """How long the pull waits for a message, or None if it does not wait."""

@@ -24,7 +24,7 @@ from broker.remoting.stale_offsets import offset_response, reset_fields, respond
 from broker.service import ErrorCode, Failure
 from broker.shares import user_of
 from broker.storage.key_index import index_key
-from broker.storage.records import UNIT, decode_record, store_timestamp_of
+from broker.storage.records import UNIT, decode_record, store_timestamp_of, tag_key
 from broker.storage.store_times import LOWER, earliest_store_time
 from quorate._limits import QUERIES
 from quorate.access.control import Principal
@@ -295,7 +295,7 @@ class QueryProcessor:
                     physic_offset=physical_offset,
                     physic_size=size,
                     tags_code=tags_code,
-                    eval=subscription is not None and (hashes is None or (tags_code & 0xFFFFFFFF) in hashes),
+                    eval=subscription is not None and (hashes is None or tag_key(tags_code) in hashes),
                 )
                 for physical_offset, size, tags_code in UNIT.iter_unpack(units)
             ]

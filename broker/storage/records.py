@@ -37,6 +37,8 @@ UNIT_RANGE: Final = struct.Struct(">qi8x")
 """Unpacks (log position, message size) from a 20-byte ConsumeQueue entry."""
 UNIT_CODE: Final = struct.Struct(">12xq")
 """Unpacks (tag hash or due time,) from a ConsumeQueue entry."""
+UNIT_TAG: Final = struct.Struct(">16x4s")
+"""Unpacks (the `tag_key` of the tag hash,) from a ConsumeQueue entry."""
 UNIT_BYTES: Final = 20
 UNIT_NUMBERS: Final = UNIT_BYTES // 4
 
@@ -74,6 +76,11 @@ class Record(NamedTuple):
     body: bytes
     topic: bytes
     properties: bytes
+
+
+def tag_key(tag_hash: int) -> bytes:
+    """Return a tag hash as a member of a set. Python salts the hashes of bytes, while chosen numbers could collide."""
+    return (tag_hash & 0xFFFFFFFF).to_bytes(4)
 
 
 def decode_record(data: bytes | memoryview, start: int = 0) -> Record:

@@ -196,7 +196,7 @@ def map_messages(view: memoryview, units: bytes, base: int, end: int) -> Mapped 
     """
 
 def pick_units(
-    units: bytes, codes: frozenset[int] | None, count: int, total: int, messages_max: int, bytes_max: int
+    units: bytes, codes: frozenset[bytes] | None, count: int, total: int, messages_max: int, bytes_max: int
 ) -> tuple[bytes, int, int]:
     """Select consume queue entries by tag hash, within the count and size limits. The C version of `pick_each`."""
 
@@ -204,7 +204,7 @@ def build_pull_response(
     queue: Any,
     ahead: tuple[int, bytes] | None,
     offset: int,
-    limits: tuple[int, int, frozenset[int] | None],
+    limits: tuple[int, int, frozenset[bytes] | None],
     opaque: int,
     head_end: bytes,
     view: Callable[[int, int], tuple[memoryview, int] | None],

@@ -5,9 +5,10 @@
 /* Return whether the filter accepts a tag hash, or -1 on error. */
 static int is_wanted(PyObject *codes, uint32_t code)
 {
-    PyObject *number = PyLong_FromUnsignedLong(code);
-    int found = number ? PySequence_Contains(codes, number) : -1;
-    Py_XDECREF(number);
+    const uint8_t bytes[] = {(uint8_t)(code >> 24), (uint8_t)(code >> 16), (uint8_t)(code >> 8), (uint8_t)code};
+    PyObject *key = PyBytes_FromStringAndSize((const char *)bytes, sizeof bytes); /* like `tag_key` */
+    int found = key ? PySequence_Contains(codes, key) : -1;
+    Py_XDECREF(key);
     return found;
 }
 

@@ -10,6 +10,7 @@ import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import groupby
 from operator import length_hint
 from typing import Annotated, Any, TypeVar
 
@@ -185,7 +186,7 @@ def tag_subscription(topic: str, expression: str, sub_version: int) -> Subscript
     tags = sorted({part.strip() for part in text.split("||") if part.strip()})
     if not tags:
         raise ValueError(f"no tag in the filter {expression!r}")
-    codes = sorted({java_hash(tag) for tag in tags})
+    codes = [code for code, _equal in groupby(sorted(map(java_hash, tags)))]  # in a set, they could be made to collide
     return SubscriptionData(topic=topic, sub_string=text, tags_set=tags, code_set=codes, sub_version=sub_version)
 
 

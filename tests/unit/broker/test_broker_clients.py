@@ -138,8 +138,8 @@ def test_unregistering_needs_the_right_client() -> None:
 def test_tag_expressions_are_split_and_hashed() -> None:
     assert split_tags(" a || b||  ||c ") == ["a", "b", "c"]
     assert tag_hashes(None) is tag_hashes("") is tag_hashes("*") is tag_hashes(" || ") is None
-    assert tag_hashes("TagA") == frozenset({2598919})
-    assert tag_hashes("polygenelubricants") == frozenset({0x80000000})
+    assert tag_hashes("TagA") == {(2598919).to_bytes(4)}, "a client could choose numbers that collide in a set"
+    assert tag_hashes("polygenelubricants") == {(0x80000000).to_bytes(4)}
     assert tag_hashes("Aa") == tag_hashes("BB"), "hashes collide; the client looks at the text"
 
 

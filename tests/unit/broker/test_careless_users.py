@@ -45,7 +45,7 @@ from broker.state.locks import QueueLocks
 from broker.state.log_reserve import LogReserve
 from broker.state.proposer import Proposer
 from broker.steps import PART_CALLS, SLICE_S
-from broker.storage.records import UNIT
+from broker.storage.records import UNIT, tag_key
 from broker.turns import BUSY, WAITING_BYTES_MAX, FairQueue
 from namesrv.relay import Place
 from quorate._limits import FRAME_BYTES, USER_OWNERS
@@ -657,9 +657,10 @@ async def test_a_cached_pull_waits_with_the_weight_of_its_filter(tmp_path: Path)
 
 @pytest.mark.parametrize(("pulls", "tags", "entries"), [(5_000, 1, 1), (100, 1_000, 1), (100, 1, 100)])
 def test_the_tags_of_a_users_waiting_pulls_get_a_limited_number_of_tests(pulls: int, tags: int, entries: int) -> None:
-    table, codes = LongPollTable(Mock()), frozenset(range(tags))
+    table, codes = LongPollTable(Mock()), frozenset(map(tag_key, range(tags)))
+    one = frozenset([tag_key(0)])
     for user in [*["careless"] * pulls, "other"]:
-        table.park(Parked(Mock(), (T, 0), 0, 1.0, Mock(), codes if user == "careless" else frozenset([0]), user))
+        table.park(Parked(Mock(), (T, 0), 0, 1.0, Mock(), codes if user == "careless" else one, user))
     for _ in range(entries):
         table.notify(T, 0, 1, b"".join(UNIT.pack(0, 0, tags + each) for each in range(tags)))
     assert [each.user for each in table._queues[T, 0]].count("careless") < pulls
