@@ -113,7 +113,7 @@ FORWARDED_CALLS: Final = 10_000
 QUEUE_LOCKS: Final = 100_000
 """The queue locks of a Raft group, if access control is on. Further queues are not granted."""
 CATALOG_BYTES: Final = 256 * 1024 * 1024
-"""The estimated memory of the topics, queues, groups, offsets, locks and stored filters that ordinary users add to."""
+"""The estimated memory of the topics, queues, groups, offsets, locks, claims and filters that users add to."""
 WAITING_POLLS: Final = 100_000
 """The pulls that wait for messages on one broker, and likewise the pops. Further ones do not wait."""
 WAITING_FILTER_CHARS: Final = 128

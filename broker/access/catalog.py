@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.shares import Reserve
+from broker.state.claims import CLAIM_BYTES
 from broker.state.task_readers import CREDIT_BYTES, END_BYTES, START_BYTES, Filters, size_of
 from broker.state.topics import open_queues
 from quorate._limits import CATALOG_BYTES
@@ -105,6 +106,7 @@ class Catalog:
                 + LOCK_BYTES * state.locks.count
                 + OFFSET_BYTES * max(offsets, state.offsets.count())  # closed queues keep their offsets
                 + ROW_BYTES * state.offsets.count_rows()
+                + CLAIM_BYTES * state.tables.claims.count
                 + state.offsets.former.nbytes
                 + state.tables.task_readers.filter_bytes
                 + state.tables.task_readers.credit_bytes

@@ -15,6 +15,9 @@ from broker.state.table import Operation, PendingTable
 CLAIMS_PER_GROUP: Final = 64
 ANY_TOPIC: Final = "*"
 """Stands for the claims beyond that number. It lasts while any topic is held."""
+CLAIMS_MAX, CLAIMS_SPARED = 100_000, 4
+"""While all groups have more claims than the first, a group's claims beyond the second are `ANY_TOPIC` too."""
+CLAIM_BYTES: Final = 250
 
 
 class Claims(PendingTable[str, dict[str, int]]):
@@ -25,6 +28,8 @@ class Claims(PendingTable[str, dict[str, int]]):
 
     def __init__(self) -> None:
         super().__init__()
+        self.count = 0
+        """The committed claims of all groups."""
         self.renewed: set[str] = set()
         """The groups that have claimed a topic since the current poll began, which therefore ends none of theirs."""
         self.on_changed: list[Callable[[str], None]] = []
@@ -42,6 +47,8 @@ class Claims(PendingTable[str, dict[str, int]]):
         if topics:
             self.renewed.add(group)
         new = [(topic, fence) for topic, fence in topics.items() if not self.covers(group, topic)]
+        if new and self.count > CLAIMS_MAX and len(new) + len(self.get_pending(group) or ()) > CLAIMS_SPARED:
+            new = [(ANY_TOPIC, 0)]
         return [("claims_add", group, dict(new[: CLAIMS_PER_GROUP + 1]))] if new else []
 
     def operations(self) -> dict[str, Operation]:
@@ -60,7 +67,9 @@ class Claims(PendingTable[str, dict[str, int]]):
         self.stage(group, {topic: fence for topic, fence in row.items() if topic not in topics} or None)
 
     def _apply(self, _term: int, group: str, _topics: object) -> None:
-        for listener in self.on_changed if self.apply(group) else ():
+        self.count -= len(self.get(group) or ())
+        self.count += len(row := self.apply(group) or ())
+        for listener in self.on_changed if row else ():
             listener(group)
 
     def snapshot(self) -> dict[str, dict[str, int]]:
@@ -68,4 +77,5 @@ class Claims(PendingTable[str, dict[str, int]]):
 
     def restore(self, snapshot: dict[str, dict[str, int]] | None) -> None:
         self.committed = dict(snapshot or {})
+        self.count = sum(map(len, self.committed.values()))
         self._pending.clear()

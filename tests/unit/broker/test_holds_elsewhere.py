@@ -7,7 +7,7 @@ from attrs import evolve
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S, SubscriptionExchange
 from broker.monitoring.runtime_info import held_by
-from broker.state.claims import ANY_TOPIC, CLAIMS_PER_GROUP
+from broker.state.claims import ANY_TOPIC, CLAIMS_PER_GROUP, CLAIMS_SPARED, Claims
 from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import NO_WINDOW, after_scans
@@ -225,6 +225,20 @@ async def test_too_many_claims_become_one_that_lasts_while_any_topic_is_held(tmp
         assert claims.committed == {"g": {ANY_TOPIC: 0}}
         await mq.admin.delete_topic("jobs")
         await after_scans(lambda: not claims.committed)
+        assert claims.count == 0
+
+
+def test_a_full_table_of_claims_takes_only_a_few_of_each_further_group(monkeypatch):
+    monkeypatch.setattr("broker.state.claims.CLAIMS_MAX", 9)
+    claims, restored = Claims(), Claims()
+    for group in ("first", "second"):
+        for number in range(10):
+            for name, *arguments in claims.claim(group, {f"topic{number}": 7}):
+                claims.operations()[name].stage(*arguments)
+                claims.operations()[name].apply(1, *arguments)
+            assert claims.covers(group, f"topic{number}")
+    restored.restore(claims.snapshot())
+    assert claims.count == restored.count == 10 + CLAIMS_SPARED + 1
 
 
 @pytest.mark.parametrize("phase", [0.3, 0.6, 0.9, 1.2])
