@@ -253,6 +253,10 @@ class RaftGroup:
         """Like `reserve`, for a record that will be read without its neighbours, since `is_intact` verifies those."""
         return self._batch.reserve_in_small_entry(record_bytes, is_copy)
 
+    def count_staged(self, nbytes: Callable[[], int]) -> None:
+        """Count the state machine's memory for uncommitted entries towards `GroupConfig.uncommitted_bytes_max`."""
+        self._batch.staged_bytes = nbytes
+
     @property
     def is_overloaded(self) -> bool:
         """Whether records are rejected as backpressure, unless they use the reserve."""

@@ -122,12 +122,12 @@ class Search:
                         return
                     examined = position
 
-    async def _hashes(self) -> set[int]:
+    async def _hashes(self) -> list[int]:
         """Return the key's hash in each topic to search. The index has no entry for a key without its topic."""
         query, key = self._query, self._query.key.encode()
-        hashes: set[int] = set()
+        hashes: list[int] = []
         for number, topic in enumerate(chain([query.topic] if query.topic else self._candidates(), WAITING_TOPICS)):
-            hashes.add(index_key(topic.encode(), key))
+            hashes.append(index_key(topic.encode(), key))
             if number % _TOPICS_PER_STEP == 0:
                 await self._pacer.add()
         return hashes

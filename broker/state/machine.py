@@ -116,6 +116,7 @@ class BrokerState:
         self.awaiting_commits: dict[str, Failure] = {}
         """For each topic with a postponed commit of a transaction, the response to a send, which would overtake it."""
         self.in_flight = PendingEntries()
+        raft.count_staged(self.in_flight.index_bytes)
         self.proposer = Proposer(
             env.clock, raft, self.tables, self.staging, self.in_flight, self.discard, when_registered
         )

@@ -58,6 +58,9 @@ _IPV6_BITS = SYS_BORN_IPV6 | SYS_STORE_IPV6
 PYTHON_STEP_RECORDS: Final = 16
 """When the C extension stops at a record that it cannot handle, Python takes over for up to this many records."""
 
+_KEY_BYTES: Final = 28
+"""A key takes 12 bytes in a `Staged`, and then 16 in the key index."""
+
 Draft = tuple[tuple[bytes, int], bytearray]
 """An encoded message that still lacks its queue offset and log position, as ((topic, queue id), record)."""
 
@@ -80,6 +83,7 @@ class Staged:
         "is_orphan",
         "ops",
         "positions",
+        "rows_before",
         "start",
         "store_ms",
     )
@@ -98,6 +102,8 @@ class Staged:
         self.hashes = array("I")
         self.positions = array("Q")
         """The log positions of the messages to add to the key index. `hashes` holds the matching key hashes."""
+        self.rows_before = 0
+        """A running count of the earlier entries' `hashes`, which `PendingEntries` keeps."""
         self.callbacks: list[Done] = []
         self.has_encoded_response = False
         """True if one of the callbacks only writes an encoded response, and so does not need the entry applied."""
@@ -140,8 +146,15 @@ class PendingEntries:
         return len(self._entries)
 
     def append(self, staged: Staged) -> None:
-        self._drop_unused()
+        if (last := self.newest()) is not None:
+            staged.rows_before = last.rows_before + len(last.hashes)
         self._entries.append(staged)
+
+    def index_bytes(self) -> int:
+        """Return the memory of the entries' keys, until the key index has written them. It can exceed their size."""
+        if not (entries := self._entries):
+            return 0
+        return _KEY_BYTES * (entries[-1].rows_before + len(entries[-1].hashes) - entries[0].rows_before)
 
     def open(self, staged: Staged) -> None:
         """Add a log entry that the leader has just started and that has no messages yet."""

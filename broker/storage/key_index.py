@@ -20,7 +20,7 @@ import zlib
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence, Set
 from contextlib import closing, suppress
 from errno import EIO
 from heapq import merge
@@ -55,6 +55,8 @@ FEW_HASHES: Final = 8
 """Up to this many hashes, one byte search per hash is faster than looking up each row's hash in a set."""
 FILTERED_HASHES: Final = 64
 """A search for more hashes uses no filter, because each costs a read and a filter would rule out little."""
+_salted: Final = (hash(b"key index") | 1).__mul__
+"""Python hashes the product modulo a prime, and the factor differs in each process."""
 _MAGIC: Final = 0x51494458
 _VERSION: Final = 1
 _HEADER = struct.Struct("<IIIIQQQQ16x")
@@ -111,6 +113,22 @@ class KeysLost(OSError, LogUnreadable):
         super().__init__(EIO, "keys are unreadable and are being rebuilt from the log; retry later", path)
 
 
+class Wanted:
+    """The key hashes to search for. Clients can make numbers collide in a set, unless they are salted."""
+
+    def __init__(self, hashes: Collection[int]) -> None:
+        self._hashes = hashes
+        self._salted = frozenset(map(_salted, hashes))
+
+    def rows_in(self, column: array[int]) -> Iterator[int]:
+        """Yield each index of `column` that has one of the hashes, highest first. A few are searched one by one."""
+        if len(self._hashes) > FEW_HASHES:
+            is_wanted = map(self._salted.__contains__, map(_salted, reversed(column)))
+            return compress(reversed(range(len(column))), is_wanted)
+        packed = column.tobytes()
+        return iter(merge(*(rows_of(packed, hash_) for hash_ in self._hashes), reverse=True))
+
+
 class Rows:
     """One segment of the key index while it is in memory, before it is written to a file.
 
@@ -129,24 +147,16 @@ class Rows:
         self.positions += other.positions[start:end]
         self.seconds += other.seconds[start:end]
 
-    def find_any(self, hashes: Set[int], before: int, begin_s: int, end_s: int) -> Iterator[int]:
+    def find_any(self, wanted: Wanted, before: int, begin_s: int, end_s: int) -> Iterator[int]:
         """Return the log positions below `before` of the messages with one of these key hashes, newest first.
 
         Only messages stored between `begin_s` and `end_s` (Unix seconds, inclusive) are returned.
         """
         first = bisect_left(self.seconds, begin_s)
         column = self.hashes[first : min(bisect_left(self.positions, before), bisect_right(self.seconds, end_s))]
-        rows = _rows_with(hashes, column)
+        rows = wanted.rows_in(column)
         # A message can have thousands of keys with one hash, and each result costs its caller a read.
         return (position for position, _same in groupby(self.positions[first + row] for row in rows))
-
-
-def _rows_with(hashes: Set[int], column: array[int]) -> Iterator[int]:
-    """Yield each index of `column` that has one of `hashes`, highest first. A few are faster to search one by one."""
-    if len(hashes) > FEW_HASHES:
-        return compress(reversed(range(len(column))), map(hashes.__contains__, reversed(column)))
-    packed = column.tobytes()
-    return iter(merge(*(rows_of(packed, hash_) for hash_ in hashes), reverse=True))
 
 
 def encode_segment(rows: Rows) -> bytes:
@@ -326,17 +336,17 @@ class KeyIndex:
         """True if there are so many segments that `scan` should be used instead of `lookup`."""
         return len(self._segments) > STEP_SEGMENTS
 
-    def scan(self, hashes: Set[int], before: int, begin_ms: int, end_ms: int) -> Iterator[tuple[int, bool]]:
+    def scan(self, hashes: Collection[int], before: int, begin_ms: int, end_ms: int) -> Iterator[tuple[int, bool]]:
         """Yield (log position, True) for each message below the position `before` with one of `hashes`, newest first.
 
         After each read, yield (the log position reached, False), so that the caller can pause or stop. Only messages
         stored in the seconds from `begin_ms` to `end_ms` are returned. Raises OSError if an index file is unreadable.
         """
         begin_s, end_s = min(max(0, begin_ms) // 1000, LAST_SECOND), max(0, end_ms) // 1000
-        segments = self._segments[::-1]
+        segments, wanted = self._segments[::-1], Wanted(hashes)
         for rows in (self._active, *reversed(self._sealed)):
             if rows.positions:
-                yield from ((position, True) for position in rows.find_any(hashes, before, begin_s, end_s))
+                yield from ((position, True) for position in rows.find_any(wanted, before, begin_s, end_s))
                 yield rows.positions[0], False
         candidates: dict[KeyFilter, int] = {}
         for segment in segments:
@@ -352,7 +362,7 @@ class KeyIndex:
             if (stored := self._read(segment)) is None:  # another segment may have its rows now
                 yield from self.scan(hashes, min(before, segment.last_position + 1), begin_ms, end_ms)
                 return
-            yield from ((position, True) for position in stored.find_any(hashes, before, begin_s, end_s))
+            yield from ((position, True) for position in stored.find_any(wanted, before, begin_s, end_s))
             yield segment.first_position, False
 
     def _read(self, segment: KeySegment) -> Rows | None:
@@ -442,7 +452,7 @@ class KeyIndex:
             self._create(new.path_in(self.folder), data)
         return None
 
-    def _read_candidates(self, key_filter: KeyFilter, hashes: Set[int]) -> int:
+    def _read_candidates(self, key_filter: KeyFilter, hashes: Collection[int]) -> int:
         """Return the bits of the segments that may have one of `hashes`: all bits if the filter is gone or damaged."""
         try:
             with closing(self._files.open(key_filter.path_in(self.folder))) as file:

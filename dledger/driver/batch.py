@@ -70,6 +70,7 @@ class OpenBatch:
         "prev_crc",
         "sealed",
         "staged",
+        "staged_bytes",
         "term",
         "uses_reserve",
     )
@@ -90,6 +91,8 @@ class OpenBatch:
         self._schedule_iteration: Callable[[], object] = _no_reason
         self.before_append: Callable[[], object] = _no_reason
         """See `RaftGroup.call_before_append`."""
+        self.staged_bytes: Callable[[], int] = int
+        """See `RaftGroup.count_staged`."""
         self.leading = False
         self.leader_id: str | None = None
         self.term = 0

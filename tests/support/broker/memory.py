@@ -205,6 +205,9 @@ class MemoryGroup:
     def call_before_append(self, callback: Callable[[], object]) -> None:
         self._before_append = callback
 
+    def count_staged(self, nbytes: Callable[[], int]) -> None:
+        pass
+
     def expect_request(self) -> None:
         pass
 

@@ -24,7 +24,7 @@ from broker.state.pop_batches import Batch, BatchKey, PopTable
 from broker.state.reader import LARGE_RECORD_BYTES, STEP_BYTES
 from broker.stats import SEND_BACK_NUMS
 from broker.steps import PART_CALLS, PART_ROWS, SLICE_S, Pacer, by_weight
-from broker.storage.key_index import Rows
+from broker.storage.key_index import Rows, Wanted
 from broker.timers import service as timers
 from broker.transactions.backlog import Backlog
 from broker.transactions.resolve import Decision
@@ -620,4 +620,4 @@ def test_a_key_is_found_in_many_topics_with_one_pass_over_the_index() -> None:
     for column in rows.hashes, rows.positions, rows.seconds:
         column.extend(range(100))
     with patch("broker.storage.key_index.rows_of", None):
-        assert list(rows.find_any(set(range(0, 200, 10)), 85, 15, 100)) == list(range(80, 10, -10))
+        assert list(rows.find_any(Wanted(range(0, 200, 10)), 85, 15, 100)) == list(range(80, 10, -10))
