@@ -254,7 +254,7 @@ class RaftGroup:
         return self._batch.reserve_in_small_entry(record_bytes, is_copy)
 
     def count_staged(self, nbytes: Callable[[], int]) -> None:
-        """Count the state machine's memory for uncommitted entries towards `GroupConfig.uncommitted_bytes_max`."""
+        """Count what uncommitted entries cost the state machine towards `GroupConfig.uncommitted_bytes_max`."""
         self._batch.staged_bytes = nbytes
 
     @property

@@ -58,8 +58,8 @@ _IPV6_BITS = SYS_BORN_IPV6 | SYS_STORE_IPV6
 PYTHON_STEP_RECORDS: Final = 16
 """When the C extension stops at a record that it cannot handle, Python takes over for up to this many records."""
 
-_KEY_BYTES: Final = 28
-"""A key takes 12 bytes in a `Staged`, and then 16 in the key index."""
+_KEY_BYTES: Final = 256
+"""An uncommitted key counts as this much of the log. It takes 28 bytes, but about as long as a short message."""
 
 Draft = tuple[tuple[bytes, int], bytearray]
 """An encoded message that still lacks its queue offset and log position, as ((topic, queue id), record)."""
@@ -151,7 +151,7 @@ class PendingEntries:
         self._entries.append(staged)
 
     def index_bytes(self) -> int:
-        """Return the memory of the entries' keys, until the key index has written them. It can exceed their size."""
+        """Return how much the entries' keys count as load. A short key costs many times its size."""
         if not (entries := self._entries):
             return 0
         return _KEY_BYTES * (entries[-1].rows_before + len(entries[-1].hashes) - entries[0].rows_before)

@@ -44,7 +44,7 @@ LAST_SECOND: Final = (1 << 32) - 1
 
 A wrong clock can put later times in the log. They are indexed as this value.
 """
-SEALED_IN_MEMORY_LIMIT: Final = 64
+SEALED_IN_MEMORY_LIMIT: Final = 16
 """Maximum number of full index segments that wait in memory to be written in the background.
 
 Further segments are written immediately, which bounds memory use.

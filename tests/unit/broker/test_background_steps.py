@@ -615,6 +615,10 @@ async def test_a_pop_examines_few_of_its_retries_for_other_members(tmp_path: Pat
         assert rig.broker().state.tables.pop.in_flight == 8
 
 
+def test_chosen_key_hashes_do_not_choose_their_slots_in_a_set() -> None:
+    assert len({hash(each) % 4_096 for each in Wanted(range(0, 1 << 32, 1 << 22))._salted}) > 100
+
+
 def test_a_key_is_found_in_many_topics_with_one_pass_over_the_index() -> None:
     rows = Rows()
     for column in rows.hashes, rows.positions, rows.seconds:

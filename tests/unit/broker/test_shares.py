@@ -730,6 +730,21 @@ async def test_a_send_that_ends_the_open_batch_of_a_full_log_gets_the_reserve(tm
         assert delayed[0].code == ResponseCode.SUCCESS
 
 
+async def test_uncommitted_keys_count_as_load_of_the_log(tmp_path: Path, monkeypatch) -> None:
+    async with secured(tmp_path, group={"uncommitted_bytes_max": 8 << 20, "segment_bytes": 64 << 20}) as rig:
+        raft, responses = rig.broker().raft, []
+        with monkeypatch.context() as held:
+            held.setattr(Applier, "apply", lambda *_, **__: False)
+            for is_overloaded in (False, False, True):
+                end = raft._batch.end_position
+                responses.append(rig.in_background("producer", send(T, f"KEYS\x01{'k ' * 15_000}\x02")))
+                await wait_until(lambda end=end: raft._batch.end_position > end)
+                assert raft.is_overloaded is is_overloaded
+        raft.schedule_iteration()
+        await wait_until(lambda: all(responses))
+        assert not raft.is_overloaded
+
+
 async def test_delay_levels_count_and_further_retries_take_the_next_level(tmp_path: Path) -> None:
     async with secured(tmp_path, user_due_per_second=LIMIT) as rig:
         clock, queues = rig.cluster.env.clock, rig.broker().state.queues

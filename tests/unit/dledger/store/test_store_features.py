@@ -385,6 +385,21 @@ async def test_slow_disk_moves_writes_to_a_thread_until_it_is_fast_again(
     assert not store.is_slow and read_all(store) == ENTRIES[:4]
 
 
+async def test_a_slow_disk_that_never_catches_up_keeps_few_entries_in_memory(tmp_path: Path, monkeypatch) -> None:
+    async def write_while_more_arrive(function: Callable[..., Any], *args: Any) -> Any:
+        kept.append(len(store._recent))
+        if more := ENTRIES[len(kept) : len(kept) + 1] if len(kept) < 8 else []:
+            store.accept(more)
+        return function(*args)
+
+    monkeypatch.setattr("dledger.store.log_store.RECENT_ENTRIES_MAX", 2)
+    store, kept = await fresh(test_env(tmp_path), tmp_path), []
+    store._env = evolve(store._env, wait_in_thread=write_while_more_arrive)
+    store.accept(ENTRIES[:1])
+    await store.write_in_thread()
+    assert (len(kept), max(kept)) == (8, 2) and read_all(store) == ENTRIES[:8]
+
+
 async def test_scenario_08_a_failed_sync_leaves_a_mark_and_nothing_cached_is_believed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
