@@ -272,8 +272,8 @@ class GrpcConnection:
         return bool(self._ready or self._streamed) or (self.connection.outbox_bytes > 0 and self.connection.is_behind)
 
     @property
-    def is_throttled(self) -> bool:
-        return False  # calls that wait count as unfinished, and a client sees their failure
+    def read_bytes(self) -> int | None:
+        return None  # calls that wait count as unfinished, and a client sees their failure
 
     async def catch_up(self) -> None:
         slices, monotonic = self._server.slices, self._server.monotonic

@@ -56,11 +56,12 @@ class Postponed:
     def is_full(self) -> bool:
         return self._bytes.total >= self._bytes_max or self._unfinished.is_nearly_full
 
-    def throttles(self, connection: Connection) -> bool:
-        user, unfinished = connection.user, self._unfinished
-        if not (self._is_over(user, 0) or (unfinished.is_nearly_full and unfinished.holds_much(user))):
-            return False
-        return connection not in self._admitted or self._admitted[connection].until <= self._clock.monotonic()
+    def is_crowded_by(self, user: str) -> bool:
+        """Return whether a pool is full, and the user holds enough of it to be read less."""
+        return self._is_over(user, 0) or (self._unfinished.is_nearly_full and self._unfinished.holds_much(user))
+
+    def has_admitted(self, connection: Connection) -> bool:
+        return connection in self._admitted and self._admitted[connection].until > self._clock.monotonic()
 
     def _is_over(self, user: str, more: int) -> bool:
         own = self._bytes.by_user.get(user, 0)

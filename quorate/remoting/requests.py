@@ -220,13 +220,18 @@ class Requests:
         return self._reader.pending_bytes > 0
 
     @property
-    def is_throttled(self) -> bool:
-        return self._partial is None and self._postponed.throttles(self.connection)
+    def read_bytes(self) -> int | None:
+        if self._partial is not None or not self._postponed.is_crowded_by(self.connection.user):
+            return None
+        is_admitted = self._postponed.has_admitted(self.connection)  # the next frame needs an admission of its own
+        return NEW_BYTES + is_admitted * (self._reader.frame_bytes - self._reader.pending_bytes)
 
     @property
     def _awaits_room(self) -> bool:
         """Whether a large frame must stay incomplete for now. Small ones pass, so that a node stays reachable."""
-        return self._reader.pending_bytes > NEW_BYTES and self.is_throttled
+        if self._reader.pending_bytes <= NEW_BYTES or self._partial is not None:
+            return False
+        return self._postponed.is_crowded_by(self.connection.user) and not self._postponed.has_admitted(self.connection)
 
     @property
     def must_wait(self) -> bool:

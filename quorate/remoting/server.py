@@ -305,8 +305,9 @@ class _Server:
                 reader.add(stream, requests)
                 return
             # epoll cannot watch this stream, which may be a simulated one.
+            most = self._limits.read_bytes
             while not connection.is_closed:
-                data = await connection.receive(NEW_BYTES if requests.is_throttled else None)
+                data = await connection.receive(min(requests.read_bytes or most, most))
                 self.slices.begin(self._env.clock.monotonic())
                 await self._take(requests, data, on_read_done)
             nursery.cancel_scope.cancel()

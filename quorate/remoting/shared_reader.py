@@ -55,8 +55,8 @@ class Receiver(Protocol):
         """Whether the server must await `catch_up` before it reads from this connection again."""
 
     @property
-    def is_throttled(self) -> bool:
-        """Whether the server may read only `NEW_BYTES` at once, because too many requests are postponed."""
+    def read_bytes(self) -> int | None:
+        """How much the server may read at once while a pool of requests is full, or None for the usual amount."""
 
     def take(self, data: Buffer) -> bool:
         """Process received bytes, or the end of the stream if `data` is empty. Return True if there were requests."""
@@ -234,11 +234,11 @@ class SharedReader:
 
     def _take(self, stream: SocketStream, requests: Receiver, data: Buffer | None, now: float) -> None:
         """Pass a connection's `data`, or else its next read, to the request handler, and flush the responses."""
-        connection, is_taken = requests.connection, True
+        connection, is_taken, most = requests.connection, True, self._read_bytes
         if data is None or connection.is_closed:
             data = b""
             with self._receive_boundary:
-                nbytes = NEW_BYTES if connection.is_new or requests.is_throttled else self._read_bytes
+                nbytes = NEW_BYTES if connection.is_new else min(requests.read_bytes or most, most)
                 try:
                     data = stream.receive_nowait(nbytes)
                 except trio.BrokenResourceError:

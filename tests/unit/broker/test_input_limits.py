@@ -288,7 +288,7 @@ async def test_simultaneous_large_frames_wait_for_room_and_none_is_evicted(env, 
     async def upload(stream) -> None:
         await stream.send_parts([frame[:30_000]])
         await wait_until(lambda: sum(each.received_bytes > 0 for each in handler.opened) == 100)
-        await stream.send_parts([frame[30_000:]])
+        await stream.send_parts([frame[30_000:], frame])
 
     listener, handler, handled = await env.net.listen("127.0.0.1", 0), Handler(), []
     handler.on_frames = lambda _connection, some: handled.extend(some)
@@ -297,8 +297,8 @@ async def test_simultaneous_large_frames_wait_for_room_and_none_is_evicted(env, 
     frame = encode_command(Command(ECHO, 1, body=bytes(60_000)))
     for stream in [await env.net.dial(*address) for _ in range(100)]:
         nursery.start_soon(upload, stream)
-    await wait_until(lambda: len(handled) + sum(each.is_closed for each in handler.opened) == 100)
-    assert len(handled) == 100
+    await wait_until(lambda: len(handled) == 200 or any(each.is_closed for each in handler.opened))
+    assert len(handled) == 200
 
 
 async def test_a_small_frame_does_not_wait_behind_huge_ones(env, nursery):
