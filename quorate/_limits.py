@@ -105,7 +105,7 @@ RESERVE_PERCENT: Final = 25
 FORWARDED_BYTES: Final = 1024 * 1024
 """One user's unanswered sends and large requests that a broker has passed to another. Further ones wait."""
 COPIED_BYTES: Final = 1024 * 1024
-"""One user's uncommitted copies of messages that it has sent back. Further ones wait for their turn."""
+"""One user's uncommitted copies of messages that it has sent back. Further ones wait for up to 2 s."""
 FORWARDED_POLL_BYTES: Final = 8 * 1024 * 1024
 """The same per second for pops, receives and gRPC clients' settings of over 2 KiB. Further polls are rejected."""
 FORWARDED_CALLS: Final = 10_000

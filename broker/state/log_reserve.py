@@ -24,7 +24,11 @@ _UNUSED: Final = nullcontext()
 class LogReserve:
     """Counts each user's uncommitted messages that the log has accepted beyond its limits."""
 
-    def __init__(self, raft: RaftGroup, limits: GroupConfig, after_in_flight: Callable[[Done], None]) -> None:
+    def __init__(
+        self, raft: RaftGroup, limits: GroupConfig, after_in_flight: Callable[[Done], None], staged: Callable[[], int]
+    ) -> None:
+        """`staged` returns the bytes that uncommitted messages count as, in addition to their size."""
+        self._staged = staged
         self._raft = raft
         self._limits = limits
         self._after_in_flight = after_in_flight
@@ -39,21 +43,23 @@ class LogReserve:
         self, principal: Principal | None, nbytes: int, count: Callable[[], int] = lambda: 1
     ) -> AbstractContextManager[None]:
         """Enclose the appending of `count()` messages, which may use the reserve if their user has room in it."""
-        user, limits = user_of(principal), self._limits
+        user = user_of(principal)
         if self._is_in_use or not (self.has_room(user) and self._raft.is_overloaded):
             return _UNUSED
-        of_limit = max(count() / limits.waiting_records_max, nbytes / limits.uncommitted_bytes_max)
-        # Even the largest requests of several users leave some for others.
-        parts_max = ceil((_PARTS - self.shares.total) / 3)
-        return self._taking(user, min(ceil(of_limit * 100 / RESERVE_PERCENT * _PARTS), parts_max))
+        return self._taking(user, nbytes, count())
 
     @contextmanager
-    def _taking(self, user: str, parts: int) -> Iterator[None]:
-        self.shares.add(user, parts)
+    def _taking(self, user: str, nbytes: int, count: int) -> Iterator[None]:
+        limits, staged = self._limits, self._staged()
         self._is_in_use = True
         try:
             with self._raft.using_reserve():
                 yield
         finally:
             self._is_in_use = False
+            nbytes += max(0, self._staged() - staged)
+            of_limit = max(count / limits.waiting_records_max, nbytes / limits.uncommitted_bytes_max)
+            # Even the largest requests of several users leave some for others.
+            parts = min(ceil(of_limit * 100 / RESERVE_PERCENT * _PARTS), ceil((_PARTS - self.shares.total) / 3))
+            self.shares.add(user, parts)
             self._after_in_flight(lambda _failure: self.shares.add(user, -parts))

@@ -120,7 +120,7 @@ class BrokerState:
         self.proposer = Proposer(
             env.clock, raft, self.tables, self.staging, self.in_flight, self.discard, when_registered
         )
-        self.log_reserve = LogReserve(raft, config.group, self.proposer.after_in_flight)
+        self.log_reserve = LogReserve(raft, config.group, self.proposer.after_in_flight, self.in_flight.index_bytes)
 
         self.term = 0
         self.ready = False

@@ -119,13 +119,18 @@ class Wanted:
     def __init__(self, hashes: Collection[int]) -> None:
         self._hashes = hashes
         self._salted = frozenset(map(_salted, hashes))
+        self._low_halves = [False] * (1 << 16 if len(hashes) > FEW_HASHES else 0)
+        """Rules out most rows, which is faster than salting each."""
+        for hash_ in hashes if self._low_halves else ():
+            self._low_halves[hash_ & 0xFFFF] = True
 
     def rows_in(self, column: array[int]) -> Iterator[int]:
         """Yield each index of `column` that has one of the hashes, highest first. A few are searched one by one."""
-        if len(self._hashes) > FEW_HASHES:
-            is_wanted = map(self._salted.__contains__, map(_salted, reversed(column)))
-            return compress(reversed(range(len(column))), is_wanted)
         packed = column.tobytes()
+        if self._low_halves:
+            may_match = map(self._low_halves.__getitem__, array("H", packed)[-2::-2])
+            rows = compress(reversed(range(len(column))), may_match)
+            return (row for row in rows if _salted(column[row]) in self._salted)
         return iter(merge(*(rows_of(packed, hash_) for hash_ in self._hashes), reverse=True))
 
 

@@ -530,7 +530,7 @@ async def test_forwarded_one_way_sends_wait_for_an_overloaded_log(tmp_path: Path
 async def test_the_largest_sends_of_several_users_leave_a_part_of_the_logs_reserve() -> None:
     raft: Any = SimpleNamespace(is_overloaded=True, using_reserve=nullcontext)
     limits: Any = SimpleNamespace(waiting_records_max=10, uncommitted_bytes_max=10)
-    reserve = LogReserve(raft, limits, ignore_result)
+    reserve = LogReserve(raft, limits, ignore_result, int)
     for user in "aaabbbccc":
         with reserve.share(Principal(user, ""), 10):
             pass

@@ -740,6 +740,9 @@ async def test_uncommitted_keys_count_as_load_of_the_log(tmp_path: Path, monkeyp
                 responses.append(rig.in_background("producer", send(T, f"KEYS\x01{'k ' * 15_000}\x02")))
                 await wait_until(lambda end=end: raft._batch.end_position > end)
                 assert raft.is_overloaded is is_overloaded
+            more = [rig.in_background("producer", send(T, f"KEYS\x01{'k ' * 15_000}\x02")) for _ in range(3)]
+            await wait_until(lambda: any(more))
+            assert [each.code for each in max(more, key=len)] == [ResponseCode.SYSTEM_BUSY]
         raft.schedule_iteration()
         await wait_until(lambda: all(responses))
         assert not raft.is_overloaded
