@@ -172,6 +172,8 @@ class ConsumerGroup:
 
     def newest_reported(self, topic: str) -> list[Subscription]:
         """Return the members' subscriptions to `topic`, first of the one that has last joined or changed its filter."""
+        if topic not in self._subscribers:
+            return []
         connected = {member.client_id for member in self.members.values() if not member.is_broadcast}
         return [own[topic] for name, own in reversed(self.reported.items()) if topic in own and name in connected]
 

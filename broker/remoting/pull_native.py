@@ -38,6 +38,7 @@ from quorate.remoting.frames import Frame, decode_frame
 from quorate.remoting.outbox import read_all, without_sent
 from quorate.remoting.shared_reader import Gathered, ShortCut
 from quorate.remoting.signature import SIGNATURE
+from quorate.remoting.time_slices import SOFT_LIMIT_S
 from quorate.runtime.env import Buffer
 
 if TYPE_CHECKING:
@@ -181,9 +182,17 @@ class NativePulls:
         broker = self._broker
         now = self._now()
         found = messages = 0
+        spent: dict[str, float] = {}
         for (conn, _, _), cached, opaque, offset, commit_offset, count, nbytes in served:
             conn.last_activity = now
-            self._note(conn, cached, offset, commit_offset)
+            if not (cached.commits and conn.user):
+                self._note(conn, cached, offset, commit_offset)
+            elif (spent_s := spent.get(conn.user, 0.0)) < SOFT_LIMIT_S:
+                began = self._now()
+                self._note(conn, cached, offset, commit_offset)
+                spent[conn.user] = spent_s + self._now() - began
+            else:  # a commit in a work queue can be costly, and the next pull repeats it
+                broker.offsets.pulled[cached.queue_key] = offset
             if count > 0:
                 gets = cached.gets()
                 gets.value += count

@@ -60,7 +60,9 @@ def text_of(value: object) -> str:
         return "false"
     if type(value) is not int and isinstance(value, dict | list):  # most values of a response are numbers
         with suppress(TypeError, RecursionError):
-            if msgspec.json.decode(text := msgspec.json.encode(value)) == value:  # it has only strings as keys
+            text = msgspec.json.encode(value)
+            # They differ for keys that are no strings, and for an infinite number, which is not worth a slow pass.
+            if (len(text) > 65_536 and b"null" in text) or msgspec.json.decode(text) == value:
                 return text.decode()
         return dumps(value, raw_keys=True).decode()
     return str(value)

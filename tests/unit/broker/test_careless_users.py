@@ -655,6 +655,17 @@ async def test_a_cached_pull_waits_with_the_weight_of_its_filter(tmp_path: Path)
         assert rig.broker().long_poll._slots.total == waiting_slots(tags) > 1
 
 
+async def test_the_costly_commits_of_a_users_cached_pulls_end_with_its_time_slice(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        pulls, commits = NativePulls(rig.broker(), Mock()), []
+        pulls._now = lambda: 0.006 * len(commits)
+        users = [*["careless"] * 500, "other"]
+        served = [((Mock(user=user), None, None), Mock(queue_key=(G, T, 0)), 1, 1, 1, 0, 0) for user in users]
+        with patch.object(type(rig.broker().offsets), "update", lambda _, conn, *_rest: commits.append(conn.user)):
+            pulls._record(served)
+        assert commits == [*["careless"] * 4, "other"]
+
+
 @pytest.mark.parametrize(("pulls", "tags", "entries"), [(5_000, 1, 1), (100, 1_000, 1), (100, 1, 100)])
 def test_the_tags_of_a_users_waiting_pulls_get_a_limited_number_of_tests(pulls: int, tags: int, entries: int) -> None:
     table, codes = LongPollTable(Mock()), frozenset(map(tag_key, range(tags)))
