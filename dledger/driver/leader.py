@@ -362,8 +362,6 @@ class Leadership:
         nbytes, records = self._batch.end_position - applier.committed_position, applier.waiting_records
         if nbytes + self._batch.staged_bytes() > config.uncommitted_bytes_max:
             return Overloaded("too many bytes wait for their quorum")
-        if self._store.unwritten and self._store.unwritten_bytes > config.uncommitted_bytes_max:
-            return Overloaded("too many bytes wait for the leader's disk")  # the followers commit without it
         if records > config.waiting_records_max:
             return Overloaded("too many messages wait for their quorum")
         if (
@@ -378,7 +376,6 @@ class Leadership:
         """Like `check_capacity`, with the limits of `GroupConfig.has_reserve`."""
         applier, batch, config = self._applier, self._batch, self._config
         nbytes, entries = batch.log_end - applier.committed_position, batch.next_index - 1 - applier.commit_index
-        nbytes = max(nbytes, self._store.unwritten_bytes)
         if max(nbytes / config.uncommitted_bytes_max, entries / config.waiting_records_max) > RESERVE_FACTOR:
             return Overloaded("too much waits for its quorum, even for the reserve")
         return DiskFull("the disk is full") if self._disk.is_full else None

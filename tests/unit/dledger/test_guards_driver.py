@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -335,8 +335,6 @@ async def test_room_for_proposals_is_bounded(tmp_path: Path) -> None:
         driver.batch.log_end = driver.applier.committed_position + toy.config("n0").uncommitted_bytes_max + 1
         assert "bytes" in str(driver.leadership.check_capacity())
         driver.batch.log_end = end
-        with patch.multiple(type(driver.store), unwritten_bytes=1 << 40), patch.object(driver.store, "unwritten", [0]):
-            assert "leader's disk" in str(driver.leadership.check_capacity())
         driver.applier.waiting_records = toy.config("n0").waiting_records_max + 1
         assert "messages" in str(driver.leadership.check_capacity())
         driver.applier.waiting_records = toy.config("n0").waiting_records_max // 2
