@@ -938,13 +938,13 @@ async def test_dead_letters_that_have_waited_for_their_topic_take_turns(tmp_path
 
     append = Proposer.append
     async with secured(tmp_path) as rig:
-        ext = {"group": G, "offset": position_of(await rig.ok("root", send()))}
+        positions = [position_of(await rig.ok("root", send())) for _ in range(20)]
         await rig.ok("root", create_topic(f"%RETRY%{G}"))
         requests = [
             send(f"%RETRY%{G}", j=99)
             if kind == "send"
-            else Request(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "delayLevel": -level})
-            for level in range(1, 21)
+            else Request(RequestCode.CONSUMER_SEND_MSG_BACK, {"group": G, "offset": position, "delayLevel": -1})
+            for position in positions
         ]
         with patch.object(Proposer, "append", slowly), at_most_per_pass(2, Proposer, "append"):
             responses = await burst(rig, rig.leader, *[("root", each) for each in requests])

@@ -24,7 +24,7 @@ from broker.state.checkpoints import CheckpointUnusable, decode_checkpoint
 from broker.state.maintenance import Maintenance
 from broker.storage.consume_queue import AHEAD_QUEUES, FLUSHED_AT_ONCE, QueueTable
 from broker.storage.dedup import DedupFiles, DedupWindow
-from broker.storage.key_index import SEGMENT_KEYS_MAX, KeyIndex, KeysLost, index_key, rows_of
+from broker.storage.key_index import SEALED_IN_MEMORY_LIMIT, SEGMENT_KEYS_MAX, KeyIndex, KeysLost, index_key, rows_of
 from broker.storage.queue_files import QueueFilesShort
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.queue_state import QueueState
@@ -480,7 +480,7 @@ async def test_index_restart_keeps_what_the_checkpoint_covers(tmp_path: Path) ->
 
 async def test_more_sealed_segments_than_may_wait_are_written_at_once(tmp_path: Path) -> None:
     index = KeyIndex(RealFiles(), str(tmp_path), segment_keys=16)
-    for number in range(16 * 70):
+    for number in range(16 * (SEALED_IN_MEMORY_LIMIT + 6)):
         index.extend([number], [number], 1000)
     assert len(list((tmp_path / "index").iterdir())) == 6
     assert index.lookup("x", "nothing", 9, 0, 9) == []
