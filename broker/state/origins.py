@@ -22,9 +22,9 @@ _RESENT: Final = PROPERTY_RESENT.encode() + b"\x01"
 
 def origin_of(offsets: OffsetTable, claims: Claims, group: str, named: str) -> str:
     """Return the one of the `possible_origins` that the group reads here, or else the one that it claims."""
-    names, claimed = possible_origins(group, named), claims.get_pending(group) or ()
+    names = possible_origins(group, named)
     read = [each for each in names if offsets.has_offsets(group, each)]
-    return (read or [each for each in reversed(names) if each in claimed] or names)[0]
+    return (read or [each for each in reversed(names) if claims.covers(group, each)] or names)[0]
 
 
 def first_position(record: Record) -> int:

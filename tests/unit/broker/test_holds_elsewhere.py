@@ -8,6 +8,8 @@ import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S, POLL_S, SubscriptionExchange
 from broker.monitoring.runtime_info import held_by
 from broker.state.claims import ANY_TOPIC, CLAIMS_PER_GROUP, CLAIMS_SPARED, Claims
+from broker.state.offsets import OffsetTable
+from broker.state.origins import origin_of
 from quorate._admin.drain import DrainAdmin
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.compaction import NO_WINDOW, after_scans
@@ -239,6 +241,13 @@ def test_a_full_table_of_claims_takes_only_a_few_of_each_further_group(monkeypat
             assert claims.covers(group, f"topic{number}")
     restored.restore(claims.snapshot())
     assert claims.count == restored.count == 10 + CLAIMS_SPARED + 1
+
+
+@pytest.mark.parametrize(("claimed", "origin"), [("shop%jobs",) * 2, (ANY_TOPIC, "shop%jobs"), ("other", "jobs")])
+def test_a_claim_decides_the_origin_of_a_retry_that_lacks_its_namespace(claimed, origin):
+    claims = Claims()
+    claims.restore({"shop%g": {claimed: 0}})
+    assert origin_of(OffsetTable((), lambda _topic: 1), claims, "shop%g", "jobs") == origin
 
 
 @pytest.mark.parametrize("phase", [0.3, 0.6, 0.9, 1.2])
