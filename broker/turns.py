@@ -6,13 +6,13 @@ Forwarded requests, gRPC calls and requests that have waited for the same event 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from broker.service import Done, ErrorCode, Failure
+from broker.service import Done, ErrorCode, Failure, ignore_result
 from broker.shares import Shares, user_of
 from quorate.remoting.time_slices import SECONDS_PER_PASS, SOFT_LIMIT_S, TimeSlices, give_way
 
@@ -112,8 +112,8 @@ class Turns:
         self._slices = TimeSlices()
         self._waiting = FairQueue(clock, SOFT_LIMIT_S)
         self._bytes = Shares()
-        self._changes: dict[str, deque[Callable[[], None]]] = {}
-        """For each user with a change in progress, its later changes."""
+        self.sequences: dict[Hashable, deque[Callable[[], None]]] = {}
+        """For each sequence with a request in progress, its later requests."""
 
     def watch(self, proposals: Proposals) -> None:
         self._waiting.proposals = proposals
@@ -149,29 +149,39 @@ class Turns:
 
         A small log entry, such as a deletion, can be costly to apply, and every later entry waits for that.
         """
-        user = user_of(principal)
 
-        def begin_next(_failure: Failure | None) -> None:
-            if later := self._changes[user]:
-                self._waiting.add(user, later.popleft())
-            else:
-                del self._changes[user]
-
-        def change(failure: Failure | None) -> None:
+        def change(failure: Failure | None, end: Done) -> None:
             with self._boundary:
                 serve(failure)
             if failure is None:
-                after_in_flight(begin_next)
+                after_in_flight(end)
             else:
-                begin_next(None)
+                end(None)
 
-        if user not in self._changes:
-            self._changes[user] = deque()
-            self.take(principal, change, nbytes)
-        elif call := self._postponed(user, change, nbytes):
-            self._changes[user].append(call)
+        self.take_in_sequence(user_of(principal), principal, change, nbytes)
+
+    def take_in_sequence(
+        self, name: Hashable, principal: Principal | None, serve: Callable[[Failure | None, Done], None], nbytes: int
+    ) -> None:
+        """Like `take`, but only once the sequence's previous request has called the second argument of `serve`."""
+        user = user_of(principal)
+
+        def begin_next(_failure: Failure | None) -> None:
+            if later := self.sequences[name]:
+                self._waiting.add(user, later.popleft())
+            else:
+                del self.sequences[name]
+
+        def begin(failure: Failure | None) -> None:
+            serve(failure, begin_next)
+
+        if name not in self.sequences:
+            self.sequences[name] = deque()
+            self.take(principal, begin, nbytes)
+        elif call := self._postponed(user, begin, nbytes):
+            self.sequences[name].append(call)
         else:
-            serve(BUSY)
+            serve(BUSY, ignore_result)
 
     def _postponed(self, user: str, serve: Done, nbytes: int) -> Callable[[], None] | None:
         """Return a function that serves the request later, or None if too many of the user's requests wait."""

@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from operator import call
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from broker.grpc.outgoing import TIMESTAMP_MAX_MS
 from broker.produce.request import SendRequest
+from broker.steps import PART_CALLS, Steps
 from broker.storage.records import SYS_TRANSACTION_PREPARED
 from quorate._limits import (
     GRPC_MESSAGE_GROUP_BYTES,
@@ -38,6 +39,8 @@ RECOVERY_S_MAX: Final = 3_600
 
 Meter = Callable[[Callable[[], bytes]], bytes]
 """Runs one step of decompression and returns its output, or raises InvalidMessage."""
+Converted = tuple[SendRequest, list[str], str]
+"""A call's request without a queue id, its message ids, and its FIFO message group or ""."""
 
 _TRANSACTION_ID: Final = "__transactionId__"
 _GZIP_OR_ZLIB: Final = zlib.MAX_WBITS | 32
@@ -98,29 +101,35 @@ def check_values(messages: Sequence[pb.Message]) -> None:
 
 def read_send(
     messages: Sequence[pb.Message], body_bytes_max: int, name_of: NameOf = qualified_name, meter: Meter = call
-) -> tuple[SendRequest, list[str], str]:
-    """Convert the messages of one call. Raises InvalidMessage.
+) -> Converted:
+    """Convert the messages of one call. Raises InvalidMessage."""
+    if len(messages) == 1:
+        return _read_first(messages[0], body_bytes_max, name_of, meter)
+    steps = read_send_in_steps(messages, body_bytes_max, name_of, meter)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return cast(Converted, end.value)
 
-    Returns (the request without a queue id, the message ids, the FIFO message group or "").
-    """
-    if len(messages) != 1:
-        return _read_batch(messages, body_bytes_max, name_of, meter)
-    return _read_first(messages[0], body_bytes_max, name_of, meter)
 
-
-def _read_batch(
+def read_send_in_steps(
     messages: Sequence[pb.Message], body_bytes_max: int, name_of: NameOf, meter: Meter
-) -> tuple[SendRequest, list[str], str]:
-    """Convert several messages into one batch, which is stored atomically in one queue. See `read_send`."""
+) -> Steps[Converted]:
+    """Like `read_send`. Several messages become one batch, which is stored atomically in one queue."""
     if not 0 < len(messages) <= GRPC_SEND_MESSAGES:
         text = f"a call must have 1 to {GRPC_SEND_MESSAGES} messages, not {len(messages)}"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
     batch, ids, batch_group = _read_first(messages[0], body_bytes_max, name_of, meter)
+    if len(messages) == 1:
+        return batch, ids, batch_group
     if batch.message_type in (DELAY, TRANSACTION):
         text = f"a batch for topic {batch.topic:.127} has delayed or transactional messages: send them one at a time"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
     body = bytearray(encode_batch_item(0, batch.body, batch.properties))
-    for message in messages[1:]:
+    for number, message in enumerate(islice(messages, 1, len(messages)), 1):
+        if not number % PART_CALLS:
+            yield None
         message_id, item, properties, message_type, group = _read_message(message, body_bytes_max, meter)
         if (name_of(message.topic), message_type, group) != (batch.topic, batch.message_type, batch_group):
             text = "the messages of a batch must have the same topic, type and message group: send them separately"
@@ -134,9 +143,7 @@ def _read_batch(
     return batch, ids, batch_group
 
 
-def _read_first(
-    message: pb.Message, body_bytes_max: int, name_of: NameOf, meter: Meter
-) -> tuple[SendRequest, list[str], str]:
+def _read_first(message: pb.Message, body_bytes_max: int, name_of: NameOf, meter: Meter) -> Converted:
     """Convert the first message of a call, as if it were the only one. See `read_send`."""
     message_id, body, properties, message_type, group = _read_message(message, body_bytes_max, meter)
     request = SendRequest(name_of(message.topic), body, properties)

@@ -7,24 +7,36 @@ retry reaches the Raft group that can recognise it as a duplicate.
 Consecutive plain sends of one client are gathered until the end of the socket read, and the C extension then stores
 them together. Those that are like their predecessor skip the protobuf parser and the checks that it has passed.
 Every other send goes to the send service, after the gathered ones.
+
+A large batch is converted in steps. Its client's later sends wait for it, so that they keep their order.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from operator import call as unmetered
 from typing import TYPE_CHECKING, Final, cast
 from zlib import crc32
 
 from attrs import evolve
 
 from broker.grpc.calls import ClientRpc
-from broker.grpc.incoming import AlikeSends, InvalidMessage, check_values, read_send
+from broker.grpc.incoming import (
+    AlikeSends,
+    Converted,
+    InvalidMessage,
+    Meter,
+    check_values,
+    read_send,
+    read_send_in_steps,
+)
 from broker.grpc.routes import NEW_TOPIC_QUEUES, Queues, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
 from broker.produce.native import DecodedSend, FastSends, Responses
-from broker.service import NOT_LEADER, ErrorCode, Failure
+from broker.service import NOT_LEADER, Done, ErrorCode, Failure
 from broker.shares import user_of
+from broker.steps import PART_ROWS, Steps
 from broker.token_buckets import Rate
 from quorate._limits import GRPC_DECOMPRESSED_BYTES, MESSAGE_BYTES
 from quorate._native import hot
@@ -47,6 +59,8 @@ call (`ClientRpc.followers`) has the first two of that call, and itself at the e
 _PLAIN_TYPES: Final = frozenset({NORMAL, FIFO})
 _USUAL_BYTES_PER_S: Final = 256 * 1024 * 1024
 """A body that is slower than this to decompress counts as that much larger."""
+_ROW_BYTES: Final = 128
+"""This much memory of a paused conversion counts as one row of `broker.steps`."""
 
 
 class SendHandler:
@@ -63,8 +77,10 @@ class SendHandler:
         self._gathered: list[_Gathered] = []
         self._decoded: list[DecodedSend] = []
         """The message of each gathered send."""
-        self._awaiting_route: dict[Rpc, None] = {}
-        """These calls are parsed again, because only their encoded size is charged."""
+        self._waiting: dict[Rpc, None] = {}
+        """The calls that wait for a route or a conversion, oldest first. Each term of leadership has its own dict.
+
+        They are parsed again, because only their encoded size is charged."""
         broker.state.on_role.append(self._role_changed)
         self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
@@ -72,8 +88,6 @@ class SendHandler:
         self._decompressed_late = Rate()
         """For the calls that have waited for a route. They come as a burst, but take turns."""
         self._decompressed_late.per_second, self._decompressed_late.burst_s = GRPC_DECOMPRESSED_BYTES, 4.0
-        self._inflating_s: float | None = None
-        """How long the current call has spent on decompression, if it has begun."""
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest, route: Route | Failure | None = None) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
@@ -82,40 +96,75 @@ class SendHandler:
             topic = rpc.name_of(call.messages[0].topic)
             if (route := self._routes.get(rpc, topic)) is None:
                 if is_usable_topic(rpc, topic, self._config):
-                    self._awaiting_route[rpc] = None
-                    self._routes.fetch(rpc, topic, partial(self._route_found, rpc))
+                    self._waiting[rpc] = None
+                    self._routes.fetch(rpc, topic, partial(self._route_found, self._waiting, rpc))
                 return
+        client, turns = (user_of(rpc.principal), rpc.client_id), self._loop.turns
+        if len(call.messages) > PART_ROWS or client in turns.sequences:
+            self._waiting[rpc] = None
+            convert = partial(self._convert_in_steps, self._waiting, rpc, route, rate)
+            turns.take_in_sequence(client, rpc.principal, convert, len(rpc.body) + rpc.header_bytes)
+            return
+        self._waiting.pop(rpc, None)
         try:
-            if user := user_of(rpc.principal):
-                check_values(call.messages)
-                self._inflating_s = None
-                meter = partial(self._decompress_for, rate, user)
-                request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of, meter)
-            else:
-                request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
+            meter = self._meter_for(rpc, call, rate)
+            converted = read_send(call.messages, self._config.max_message_bytes, rpc.name_of, meter)
         except InvalidMessage as error:
             rpc.reject(error.code, str(error))
             return
-        if route is None:
-            self._submit(rpc, request, ids, call.messages[0].system_properties.queue_id)
-            return
-        self._place(rpc, call, request, ids, group, route)
+        self._place(rpc, call, converted, route)
         is_gathered = self._gathered and self._gathered[-1][0] is rpc
-        if type(rpc) is ClientRpc and rpc.unhandled and is_gathered and not isinstance(route, Failure):
-            for _ in range(self._gather_followers(rpc, call.messages[0], request, route.writable)):
+        if type(rpc) is ClientRpc and rpc.unhandled and is_gathered and isinstance(route, Route):
+            for _ in range(self._gather_followers(rpc, call.messages[0], converted[0], route.writable)):
                 rpc.unhandled.popleft()
 
-    def _route_found(self, rpc: Rpc, route: Route | Failure) -> None:
-        if rpc in self._awaiting_route:
-            del self._awaiting_route[rpc]
-            if not rpc.is_closed:  # storing it now could put it behind the producer's next message
-                self.handle(rpc, pb.SendMessageRequest.FromString(rpc.body), route)
+    def _route_found(self, waiting: dict[Rpc, None], rpc: Rpc, route: Route | Failure) -> None:
+        if rpc in waiting and not rpc.is_closed:  # storing a closed one could put it behind its producer's next message
+            self.handle(rpc, pb.SendMessageRequest.FromString(rpc.body), route)
+        else:
+            waiting.pop(rpc, None)
+
+    def _convert_in_steps(
+        self,
+        waiting: dict[Rpc, None],
+        rpc: Rpc,
+        route: Route | Failure | None,
+        rate: Rate,
+        busy: Failure | None,
+        end: Done,
+    ) -> None:
+        def steps() -> Steps[None]:
+            call = pb.SendMessageRequest.FromString(rpc.body)
+            try:
+                meter = self._meter_for(rpc, call, rate)
+                converted = yield from read_send_in_steps(call.messages, bytes_max, rpc.name_of, meter)
+            except InvalidMessage as error:
+                if rpc in waiting:
+                    rpc.reject(error.code, str(error))
+                return
+            if rpc in waiting and not rpc.is_closed:
+                rpc.resume(self._place, rpc, call, converted, route)
+
+        def done(failure: Failure | None) -> None:
+            if rpc in waiting:
+                del waiting[rpc]
+                if failure is not None:
+                    rpc.fail(failure)
+            end(None)
+
+        bytes_max = self._config.max_message_bytes
+        if busy is None and rpc in waiting and not rpc.is_closed:
+            self._loop.steps.start(rpc, steps(), done, (2 * len(rpc.body) + bytes_max) // _ROW_BYTES)
+        else:
+            done(busy)
 
     def _role_changed(self, *_role: object) -> None:
-        """Pass the sends that wait for a route to the next leader, before later ones can reach it."""
+        """Pass the waiting sends to the next leader, before later ones can reach it."""
         if not self._state.raft.is_ready_leader:
-            awaiting, self._awaiting_route = self._awaiting_route, {}
-            for rpc in awaiting:
+            calls = list(self._waiting)
+            self._waiting.clear()
+            self._waiting = {}
+            for rpc in calls:
                 rpc.fail(NOT_LEADER)
 
     def _gather_followers(self, rpc: ClientRpc, message: pb.Message, request: SendRequest, queues: Queues) -> int:
@@ -142,29 +191,37 @@ class SendHandler:
             decoded.append((topic, queue_id, born_ms, properties, body))
         return len(gathered) - before
 
-    def _decompress_for(self, rate: Rate, user: str, step: Callable[[], bytes]) -> bytes:
-        """Run one step of decompressing the current call, or raise InvalidMessage if that would delay other users."""
-        began, spent_s = self._monotonic(), self._inflating_s
+    def _meter_for(self, rpc: Rpc, call: pb.SendMessageRequest, rate: Rate) -> Meter:
+        """Return what decompresses a call's bodies. Raises InvalidMessage if the call would delay other users."""
+        if not (user := user_of(rpc.principal)):
+            return unmetered
+        check_values(call.messages)
+        return partial(self._decompress_for, rate, user, [])
+
+    def _decompress_for(self, rate: Rate, user: str, spent_s: list[float], step: Callable[[], bytes]) -> bytes:
+        """Run one step of decompressing a call, or raise InvalidMessage if that would delay other users.
+
+        `spent_s` holds the time that the call's earlier steps have taken, if there were any.
+        """
+        began = self._monotonic()
         limit_s = max(self._config.max_message_bytes, MESSAGE_BYTES // 2) / GRPC_DECOMPRESSED_BYTES
-        if not (rate.allowance(user, began) if spent_s is None else spent_s < limit_s):
+        if not (spent_s[0] < limit_s if spent_s else rate.allowance(user, began)):
             text = "decompressing this user's sends takes too long: send more slowly, or without compression"
             raise InvalidMessage(pb.Code.TOO_MANY_REQUESTS, text)
         piece = step()
         took_s = self._monotonic() - began
-        self._inflating_s = (spent_s or 0.0) + took_s
+        spent_s[:] = [sum(spent_s) + took_s]
         rate.take(user, max(len(piece), int(took_s * _USUAL_BYTES_PER_S)), began)
         return piece
 
     def _place(
-        self,
-        rpc: Rpc,
-        call: pb.SendMessageRequest,
-        request: SendRequest,
-        ids: list[str],
-        group: str,
-        route: Route | Failure,
+        self, rpc: Rpc, call: pb.SendMessageRequest, converted: Converted, route: Route | Failure | None
     ) -> None:
-        """Choose the queue from the topic's `route`, and send the call's messages there."""
+        """Send the call's messages to a queue of the topic's `route`. Without one, the call names its queue."""
+        request, ids, group = converted
+        if route is None:
+            self._submit(rpc, request, ids, call.messages[0].system_properties.queue_id)
+            return
         if isinstance(route, Failure):
             if group or not self._submit_anywhere(rpc, request, ids):
                 rpc.fail(route)
@@ -182,7 +239,7 @@ class SendHandler:
             # Availability matters more than deduplication here.
             others = queues.without(broker_name)
             if others:
-                self._place(rpc, call, request, ids, group, route._replace(writable=others))
+                self._place(rpc, call, converted, route._replace(writable=others))
                 return
         call.messages[0].system_properties.queue_id = queue_id
         rpc.forward_to_group(broker_name, call)

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import gzip
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 import trio
 
+from broker.grpc import incoming
 from broker.grpc.incoming import read_send
+from broker.steps import PART_CALLS, PART_ROWS, SLICE_S
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import java_hash
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.node_rig import send_ext
+from tests.support.broker.passes import at_most_per_pass
 from tests.support.broker.secured import T
 from tests.support.env import wait_until
 from tests.support.grpc.rig import NAME_SERVER, GrpcRig, grpc_rig, headers_of, send_request, status_in
@@ -23,6 +29,7 @@ from tests.support.grpc.sends import remote, stored, timestamp
 
 COMMIT, ROLLBACK = pb.TransactionResolution.COMMIT, pb.TransactionResolution.ROLLBACK
 TRANSACTION = pb.MessageType.TRANSACTION
+LARGE = PART_ROWS + 1
 
 
 async def send(rig: GrpcRig, request: Any, at: str = "") -> Any:
@@ -216,7 +223,7 @@ async def test_sends_that_wait_for_their_route_keep_their_order_in_a_transfer(tm
 
         old.registration.route = slowly
         calls = [client.start("SendMessage", send_request(message_group="g")) for _ in range(2)]
-        await wait_until(lambda: len(front.handlers.sends._awaiting_route) == 2)
+        await wait_until(lambda: len(front.handlers.sends._waiting) == 2)
         with patch.object(type(old.raft), "takes_requests", False):
             calls += [client.start("SendMessage", send_request(message_group="g")) for _ in range(2)]
             await wait_until(lambda: front.statistics().held_calls == 2)
@@ -265,6 +272,83 @@ async def test_compressed_sends_that_have_waited_for_their_route_do_not_count_as
                 calls.append(client.start("SendMessage", request))
                 await trio.sleep(0.1)
             assert {status_in(await each.responses()).code for each in calls} == {pb.Code.OK}
+
+
+def large_batch() -> Any:
+    return pb.SendMessageRequest(messages=[send_request(message_group="g").messages[0] for _ in range(LARGE)])
+
+
+@contextmanager
+def slow_conversion() -> Iterator[list[str]]:
+    """Make each step of a batch's conversion take a time slice, and list the topics of the converted messages."""
+    topics, read = [], incoming._read_message
+
+    def slowly(message: Any, *rest: Any) -> Any:
+        topics.append(message.topic.name)
+        trio.lowlevel.current_clock().jump(1.1 * SLICE_S / PART_CALLS)
+        return read(message, *rest)
+
+    with patch.object(incoming, "_read_message", slowly):
+        yield topics
+
+
+@pytest.mark.parametrize("mode", [AccessMode.OFF, AccessMode.ENFORCE])
+@pytest.mark.parametrize("is_forwarded", [False, True])
+async def test_a_large_batch_is_converted_in_steps_ahead_of_its_clients_later_sends(
+    tmp_path: Path, mode: AccessMode, is_forwarded: bool
+) -> None:
+    async with grpc_rig(tmp_path, 3, mode=mode) as rig:
+        client, headers = await rig.client(rig.follower if is_forwarded else rig.leader), headers_of("producer")
+        invalid = large_batch()
+        invalid.messages[-1].body = b""
+        requests = [
+            large_batch(),
+            send_request(message_group="g"),
+            invalid,
+            large_batch(),
+            send_request(message_group="g"),
+        ]
+        with slow_conversion(), at_most_per_pass(2 * PART_CALLS + 2, incoming, "_read_message"):
+            calls = [client.start("SendMessage", request, headers=headers) for request in requests]
+            responses = [(await each.responses())[0] for each in calls]
+        assert responses.pop(2).status.code == pb.Code.MESSAGE_BODY_EMPTY
+        assert [entry.offset for each in responses for entry in each.entries] == list(range(2 * LARGE + 2))
+        assert not rig.broker().loop.turns.sequences and not (await rig.front()).handlers.sends._waiting
+
+
+async def test_other_clients_do_not_wait_for_a_large_batch(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        await rig.create_topic("other")
+        for topic in T, "other":  # the routes are then known
+            await rig.ok("SendMessage", send_request(topic), who="root")
+        client = await rig.client()
+        with slow_conversion() as topics:
+            batch = client.start("SendMessage", large_batch(), headers=headers_of("producer"))
+            other = client.start("SendMessage", send_request("other"), headers=headers_of("root"))
+            assert {status_in(await each.responses()).code for each in (batch, other)} == {pb.Code.OK}
+        assert topics.index("other") < LARGE
+
+
+async def test_a_batch_that_is_being_converted_keeps_its_order_in_a_transfer(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        client, old, front, read = await rig.client(), rig.broker(), await rig.front(), incoming.read_send_in_steps
+        resume: list[Any] = []
+
+        def held(*arguments: Any) -> Any:
+            if not resume:
+                yield resume.append
+            return (yield from read(*arguments))
+
+        with patch("broker.grpc.send.read_send_in_steps", held):
+            calls = [client.start("SendMessage", each) for each in (large_batch(), send_request(message_group="g"))]
+            await wait_until(lambda: resume and len(front.handlers.sends._waiting) == 2)
+            assert await old.raft.transfer_and_wait(rig.follower) is None
+            calls.append(client.start("SendMessage", send_request(message_group="g")))
+            offsets = [entry.offset for each in calls for entry in (await each.responses())[0].entries]
+            resume[0](None)
+        await wait_until(lambda: not old.loop.turns.sequences)
+        assert offsets == list(range(LARGE + 2))
+        assert (await send(rig, send_request(message_group="g"))).offset == LARGE + 2
 
 
 async def test_the_first_sends_create_a_topic_and_keep_their_order(tmp_path: Path) -> None:
