@@ -9,6 +9,7 @@ import pytest
 
 from quorate.remoting import bodies
 from quorate.remoting.errors import BodyError
+from quorate.remoting.lenient import text_of
 from tests.support.trees import TESTS
 
 VECTORS = TESTS / "vectors"
@@ -57,3 +58,8 @@ def test_an_ordinal_as_text_is_an_ordinal_and_a_newer_name_stays() -> None:
     )
     (consumer,) = bodies.decode_body(text, bodies.HeartbeatData).consumer_data_set
     assert (consumer.consume_from_where, consumer.message_model) == ("CONSUME_FROM_FIRST_OFFSET", "LITE_SELECTIVE")
+
+
+@pytest.mark.parametrize("padding", [1, 100_000])
+def test_a_json_value_in_a_string_field_keeps_its_nulls(padding: int) -> None:
+    assert text_of({"a": None, "b": "x" * padding}) == '{"a":null,"b":"' + "x" * padding + '"}'
