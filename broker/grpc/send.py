@@ -78,15 +78,15 @@ class SendHandler:
         self._decoded: list[DecodedSend] = []
         """The message of each gathered send."""
         self._waiting: dict[Rpc, None] = {}
-        """The calls that wait for a route or a conversion, oldest first. Each term of leadership has its own dict.
+        """The calls that wait for a route or a conversion, oldest first. A new dict replaces it when they are returned.
 
         They are parsed again, because only their encoded size is charged."""
-        broker.state.on_role.append(self._role_changed)
+        broker.state.on_role.append(self._return_unless_leading)
         self._monotonic = broker.env.clock.monotonic
         self._decompressed = Rate()
         self._decompressed.per_second, self._decompressed.burst_s = GRPC_DECOMPRESSED_BYTES, 0.25
         self._decompressed_late = Rate()
-        """For the calls that have waited for a route. They come as a burst, but take turns."""
+        """For the calls that have waited. They come as a burst, but take turns."""
         self._decompressed_late.per_second, self._decompressed_late.burst_s = GRPC_DECOMPRESSED_BYTES, 4.0
 
     def handle(self, rpc: Rpc, call: pb.SendMessageRequest, route: Route | Failure | None = None) -> None:
@@ -102,7 +102,7 @@ class SendHandler:
         client, turns = (user_of(rpc.principal), rpc.client_id), self._loop.turns
         if len(call.messages) > PART_ROWS or client in turns.sequences:
             self._waiting[rpc] = None
-            convert = partial(self._convert_in_steps, self._waiting, rpc, route, rate)
+            convert = partial(self._convert_in_steps, self._waiting, rpc, route)
             turns.take_in_sequence(client, rpc.principal, convert, len(rpc.body) + rpc.header_bytes)
             return
         self._waiting.pop(rpc, None)
@@ -118,8 +118,13 @@ class SendHandler:
             for _ in range(self._gather_followers(rpc, call.messages[0], converted[0], route.writable)):
                 rpc.unhandled.popleft()
 
+    def _may_continue(self, waiting: dict[Rpc, None], rpc: Rpc) -> bool:
+        """Return whether a call that has waited is still to be served. A closed one might follow its client's next."""
+        self._return_unless_leading()  # the start of a transfer is no change of role
+        return rpc in waiting and not rpc.is_closed
+
     def _route_found(self, waiting: dict[Rpc, None], rpc: Rpc, route: Route | Failure) -> None:
-        if rpc in waiting and not rpc.is_closed:  # storing a closed one could put it behind its producer's next message
+        if self._may_continue(waiting, rpc):
             self.handle(rpc, pb.SendMessageRequest.FromString(rpc.body), route)
         else:
             waiting.pop(rpc, None)
@@ -129,20 +134,19 @@ class SendHandler:
         waiting: dict[Rpc, None],
         rpc: Rpc,
         route: Route | Failure | None,
-        rate: Rate,
         busy: Failure | None,
         end: Done,
     ) -> None:
         def steps() -> Steps[None]:
             call = pb.SendMessageRequest.FromString(rpc.body)
             try:
-                meter = self._meter_for(rpc, call, rate)
+                meter = self._meter_for(rpc, call, self._decompressed_late)
                 converted = yield from read_send_in_steps(call.messages, bytes_max, rpc.name_of, meter)
             except InvalidMessage as error:
                 if rpc in waiting:
                     rpc.reject(error.code, str(error))
                 return
-            if rpc in waiting and not rpc.is_closed:
+            if self._may_continue(waiting, rpc):
                 rpc.resume(self._place, rpc, call, converted, route)
 
         def done(failure: Failure | None) -> None:
@@ -153,14 +157,15 @@ class SendHandler:
             end(None)
 
         bytes_max = self._config.max_message_bytes
-        if busy is None and rpc in waiting and not rpc.is_closed:
+        if self._may_continue(waiting, rpc) and busy is None:
             self._loop.steps.start(rpc, steps(), done, (2 * len(rpc.body) + bytes_max) // _ROW_BYTES)
         else:
             done(busy)
 
-    def _role_changed(self, *_role: object) -> None:
-        """Pass the waiting sends to the next leader, before later ones can reach it."""
-        if not self._state.raft.is_ready_leader:
+    def _return_unless_leading(self, *_role: object) -> None:
+        """Pass all waiting sends to the next leader, which may be this node, so that none overtakes another."""
+        if self._waiting and not self._state.raft.is_ready_leader:
+            self.store_gathered()
             calls = list(self._waiting)
             self._waiting.clear()
             self._waiting = {}

@@ -279,13 +279,13 @@ def large_batch() -> Any:
 
 
 @contextmanager
-def slow_conversion() -> Iterator[list[str]]:
-    """Make each step of a batch's conversion take a time slice, and list the topics of the converted messages."""
+def slow_conversion(slices: float = 1.1) -> Iterator[list[str]]:
+    """Make each step of a batch's conversion take time slices, and list the topics of the converted messages."""
     topics, read = [], incoming._read_message
 
     def slowly(message: Any, *rest: Any) -> Any:
         topics.append(message.topic.name)
-        trio.lowlevel.current_clock().jump(1.1 * SLICE_S / PART_CALLS)
+        trio.lowlevel.current_clock().jump(slices * SLICE_S / PART_CALLS)
         return read(message, *rest)
 
     with patch.object(incoming, "_read_message", slowly):
@@ -349,6 +349,19 @@ async def test_a_batch_that_is_being_converted_keeps_its_order_in_a_transfer(tmp
         await wait_until(lambda: not old.loop.turns.sequences)
         assert offsets == list(range(LARGE + 2))
         assert (await send(rig, send_request(message_group="g"))).offset == LARGE + 2
+
+
+async def test_large_batches_keep_their_order_in_an_abandoned_transfer(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        client, front, dead = await rig.client(), await rig.front(), rig.follower
+        await send(rig, send_request(message_group="g"))
+        await rig.cluster.kill(dead)
+        with slow_conversion(3.8):
+            calls = [client.start("SendMessage", large_batch()) for _ in range(8)]
+            await wait_until(lambda: len(front.handlers.sends._waiting) > 6)
+            assert await rig.broker().raft.transfer_and_wait(dead) is not None
+            offsets = [entry.offset for each in calls for entry in (await each.responses())[0].entries]
+        assert offsets == list(range(1, 8 * LARGE + 1))
 
 
 async def test_the_first_sends_create_a_topic_and_keep_their_order(tmp_path: Path) -> None:
