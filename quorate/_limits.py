@@ -27,6 +27,8 @@ LIST_BODY_VALUES: Final = 250_000
 """The values of a request that creates a list of topics or consumer groups."""
 OBJECT_VALUES: Final = 33_000
 """The values of one object in such a body, such as a subscription or a group, apart from its lists of objects."""
+OBJECT_MEMBERS: Final = 8_192
+"""The names in one JSON object within it, such as a group's attributes or a static topic's queues."""
 SETTINGS_BYTES: Final = 64 * 1024
 """The body of a request that changes a node's settings."""
 LENIENT_BODY_VALUES: Final = 5_000

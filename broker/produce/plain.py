@@ -10,7 +10,8 @@ import struct
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
-from operator import itemgetter
+from itertools import pairwise, starmap
+from operator import eq, itemgetter
 from typing import TYPE_CHECKING, Final
 
 from broker.produce.policy import SendPolicy, priority_queue
@@ -195,8 +196,9 @@ class PlainSender:
             return True
         if not (request.is_batch and request.has_chosen_id) or not (others := list(identities)):
             return False
-        keys = [dedup_key(seed, unique, body_crc) for unique, body_crc in (first, *others) if unique]
-        if len(set(keys)) == len(keys) and all(dedup.find(each) is None for each in keys):
+        # A set would be as fast, unless the sender chose keys whose hashes collide.
+        keys = sorted([dedup_key(seed, unique, body_crc) for unique, body_crc in (first, *others) if unique])
+        if not any(starmap(eq, pairwise(keys))) and all(dedup.find(each) is None for each in keys):
             return False
         send.done(Failure(ErrorCode.INVALID_MESSAGE, "the batch repeats a message id: send it in parts"))
         return True

@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from quorate._limits import FRAME_BYTES, LIST_BODY_VALUES, OBJECT_VALUES, SETTINGS_BYTES, WHOLE_REGISTRATION_TOPICS
+from quorate._limits import FRAME_BYTES, LIST_BODY_VALUES, SETTINGS_BYTES, WHOLE_REGISTRATION_TOPICS
 from quorate.remoting.codes import LANGUAGE_CODES, PERM_WRITE, VERSION, VERSION_STATIC_TOPIC_TAIL
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import (
@@ -94,7 +94,7 @@ def decode_body(data: bytes | memoryview | str, kind: type[B]) -> B:
 def decode_request(data: bytes | memoryview, kind: type[B]) -> B:
     """Like `decode_body`, for servers: a body with too many values is rejected before it is parsed."""
     plain = parse_request(data, kind)
-    if len(data) > OBJECT_VALUES and kind in (SubscriptionGroupConfig, CheckClientRequestBody, TopicQueueMappingDetail):
+    if kind in (SubscriptionGroupConfig, CheckClientRequestBody, TopicQueueMappingDetail):
         count_object(plain)
     return from_plain(plain, kind)
 
@@ -917,7 +917,8 @@ class TopicQueueMappingDetail(Body):
     """Lists which queues of a RocketMQ static topic one broker hosts. Only the fields that Quorate validates are
     decoded."""
 
-    hosted_queues: dict[int, list[LogicQueueMappingItem]] = {}
+    hosted_queues: dict[str, list[LogicQueueMappingItem]] = {}
+    """The queue ids stay text, because a client could choose numbers whose hashes collide."""
 
 
 class SubscriptionGroupList(Body):

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeGuard
 import msgspec
 from msgspec import inspect
 
-from quorate._limits import OBJECT_VALUES
+from quorate._limits import OBJECT_MEMBERS, OBJECT_VALUES
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import REQUEST_BUDGET, dumps, loads, shown
 from quorate.remoting.message import MessageQueue
@@ -110,7 +110,10 @@ def count_object(value: Any) -> int:
     while level:
         if (count := count + len(level)) > OBJECT_VALUES:
             raise BodyError(f"an object has more values than the limit of {OBJECT_VALUES}")
-        level = gc.get_referents(*(each for each in level if type(each) in (dict, list)))
+        level = [each for each in level if type(each) in (dict, list)]
+        if any(len(each) > OBJECT_MEMBERS and type(each) is dict for each in level):
+            raise BodyError(f"an object has more names than the limit of {OBJECT_MEMBERS}")
+        level = gc.get_referents(*level)
     return count
 
 

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+import msgspec
 import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
@@ -26,6 +27,7 @@ from broker.grpc import outgoing
 from broker.loop import NodeLoop
 from broker.monitoring.search import Search
 from broker.pop.owners import OwnerPresence
+from broker.produce import plain
 from broker.produce.duplicates import Duplicates
 from broker.remoting import admin
 from broker.remoting.incremental import Listing
@@ -39,13 +41,19 @@ from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.storage.records import find_property
 from broker.transactions import checkback
 from broker.turns import BUSY
-from quorate._limits import BATCH_VALUES
+from quorate._limits import BATCH_VALUES, OBJECT_MEMBERS
 from quorate.access.control import Principal
 from quorate.remoting import bodies, lenient
-from quorate.remoting.bodies import decode_reset_offset
+from quorate.remoting.bodies import (
+    SubscriptionGroupConfig,
+    TopicQueueMappingDetail,
+    decode_request,
+    decode_reset_offset,
+)
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import encode_command
+from quorate.remoting.errors import BodyError
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from quorate.remoting.message_codec import encode_batch_item
@@ -525,6 +533,38 @@ async def test_a_large_batch_with_chosen_ids_takes_the_fast_path_and_repeats_non
                 assert "repeats a message id" in (await rig.ask("root", batch(*later, repeated))).remark
         await rig.ok("root", batch(first[-1]))
         assert broker.state.queues.max_offset(T, 0) == before + PART_ROWS
+
+
+async def test_the_ids_of_a_batch_are_compared_in_linear_time_even_if_their_hashes_collide(tmp_path: Path) -> None:
+    comparisons, dedup_key = count(), plain.dedup_key
+
+    class Colliding(int):
+        def __hash__(self) -> int:
+            return 0
+
+        def __eq__(self, other: object) -> bool:
+            next(comparisons)
+            return int(self) == other
+
+    items = (encode_batch_item(0, b"x", b"UNIQ_KEY\x01%032d\x02" % number) for number in range(PART_ROWS))
+    async with secured(tmp_path) as rig:
+        with patch.object(plain, "dedup_key", lambda *identity: Colliding(dedup_key(*identity))):
+            await rig.ok("root", send(T, "__CHOSEN_ID\x01true\x02", b"".join(items), e=0, m="true"))
+    assert 0 < next(comparisons) < 2 * PART_ROWS
+
+
+@pytest.mark.parametrize(
+    ("kind", "field", "value"),
+    [(TopicQueueMappingDetail, "hostedQueues", []), (SubscriptionGroupConfig, "attributes", "")],
+)
+def test_a_map_with_too_many_names_is_rejected_before_it_is_converted(kind: Any, field: str, value: object) -> None:
+    def body(names: int) -> bytes:
+        return json.dumps({"groupName": "g", field: dict.fromkeys(range(names), value)}).encode()
+
+    decoded = msgspec.to_builtins(decode_request(body(OBJECT_MEMBERS), kind))
+    assert list(decoded[field]) == list(map(str, range(OBJECT_MEMBERS)))
+    with pytest.raises(BodyError, match="more names than the limit"):
+        decode_request(body(OBJECT_MEMBERS + 1), kind)
 
 
 async def test_open_transactions_are_listed_in_steps(tmp_path: Path, monkeypatch) -> None:
