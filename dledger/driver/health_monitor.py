@@ -33,6 +33,9 @@ BUSY_FOR_SECONDS = 5.0
 BUSY_CPU_SHARE = 0.25
 BUSY_BYTES_PER_SECOND = 2_000_000
 """A member is busy for BUSY_FOR_SECONDS after a round in which its CPU usage or its log's growth was this high."""
+WRITE_BYTES = 1024 * 1024
+"""A larger write counts with its time for this many bytes. An overloaded leader writes its whole backlog at once, and
+would otherwise seem slower than followers with the same disks."""
 STALLED_ROUNDS = 5
 """A leader resigns if entries have waited this many rounds without any commit, and for two election timeouts."""
 SUBSTITUTE_ROUNDS = 3
@@ -134,7 +137,7 @@ class HealthMonitor:
         now = self._clock.monotonic()
         self._loop.samples.append(max(0.0, now - due))
         if store.written_index != written_index:
-            self._write.samples.append(store.last_write_seconds)
+            self._write.samples.append(store.last_write_seconds / max(1, store.last_write_bytes / WRITE_BYTES))
         if counters["syncs"] != syncs:
             self._sync.samples.append(self._metrics.fsync.last)
         return now
