@@ -153,8 +153,11 @@ class HealthMonitor:
         known = sorted(delay for name in voters if (delay := links.get(name)) is not None)
         needed = majority(len(voters) + 1) - 1
         network = known[needed - 1] if 0 < needed <= len(known) else None
+        unsampled = [cause for cause, delay in (("write", self._write), ("sync", self._sync)) if not delay.samples]
         write, sync, loop = (delay.end_round(now) for delay in (self._write, self._sync, self._loop))
         own = attribute(write, sync, loop, network, writes_block=not self._store.is_slow)
+        # Earlier samples include the event loop's delay of their time, which may have ended since.
+        own = replace(own, **{cause: getattr(peers.health, cause) for cause in unsampled if getattr(own, cause)})
         trips = {name: peers.probers[name].fastest + delay for name, delay in links.items() if delay is not None}
         others = [(trips[name], reports[name]) for name in voters if name in trips and name in reports]
         commit = commit_seconds(own, others, len(voters) + 1, is_sync=is_sync)

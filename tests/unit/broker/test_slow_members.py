@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from broker.monitoring.metrics import metrics_page
+from dledger.driver.health_monitor import WRITE_BYTES
+from dledger.health import ROUNDS_MAX
 from quorate.runtime.node_health import Health
 from tests.support.broker.node_rig import cluster_of, roles
 from tests.support.env import wait_until
@@ -50,6 +54,30 @@ async def test_a_leader_without_space_hands_over_although_all_followers_are_slow
         group = cluster.nodes[leader].group
         monkeypatch.setattr(group._driver.disk, "is_stable", lambda: False)
         await wait_until(lambda: group.leader_id in followers)
+
+
+@pytest.mark.parametrize(("nbytes", "seconds"), [(100, 0.2), (WRITE_BYTES, 0.2), (40 * WRITE_BYTES, 0.005)])
+async def test_a_write_of_a_whole_backlog_does_not_make_a_disk_seem_slow(tmp_path, nbytes, seconds):
+    async with cluster_of(1, tmp_path) as (cluster, _client):
+        driver = cluster.nodes["n0"].group._driver
+        store = SimpleNamespace(written_index=0, last_write_seconds=0.2, last_write_bytes=nbytes)
+        store.is_slow, store.position_end = True, 0
+        with patch.object(driver._health, "_store", store):
+            while driver.peers.health.write is None:
+                store.written_index += 1
+                await trio.sleep(0.5)
+        assert driver.peers.health.write == pytest.approx(seconds, abs=0.001)
+
+
+async def test_a_late_event_loop_is_not_blamed_on_the_disk_once_the_writes_have_stopped(tmp_path):
+    async with cluster_of(1, tmp_path) as (cluster, _client):
+        driver = cluster.nodes["n0"].group._driver
+        health = driver._health
+        health._store.is_slow = True  # writes are awaited, so they include the event loop's delay
+        for writes, late_s in [([0.2], 0.1)] * ROUNDS_MAX + [([], 0.0)] * ROUNDS_MAX:
+            health._write.samples, health._sync.samples, health._loop.samples = [*writes], [*writes], [late_s]
+            health._end_round(trio.current_time())
+        assert driver.peers.health.delays() == {"write": 0.0, "sync": 0.0, "loop": 0.0}
 
 
 async def test_the_metrics_show_the_verdict_and_each_known_delay(tmp_path):
