@@ -17,6 +17,8 @@ BYTES_SCANNED_MAX: Final = 1 << 21
 """A filter scan stops once it has read this many bytes of messages."""
 TERMS_SCANNED_MAX: Final = 16_000
 """Limits a scan to about 3 ms: the number of messages times the number of terms in the filter expression."""
+_TERMS_PER_S: Final = 100 * TERMS_SCANNED_MAX
+"""A scan that is much slower than its terms suggest is charged for its time instead, and so ends after 10 ms."""
 _TERM_BYTES: Final = 512
 """A term counts once more for each this many bytes of a message's properties, which it may have to search."""
 _SEARCHED_BYTES: Final = 16
@@ -76,6 +78,7 @@ class PropertyScan:
         segment_bytes: int,
         log_position: int,
         is_intact: Callable[[Iterable[int]], bool],
+        monotonic: Callable[[], float],
         own: Filter | None = None,
     ) -> None:
         """Prepare a scan with the filter `wanted`. It stops in front of a match that `own`, if given, does not share.
@@ -91,6 +94,8 @@ class PropertyScan:
         self._segment_bytes = segment_bytes
         self._log_position = log_position
         self._is_intact = is_intact
+        self._monotonic = monotonic
+        self._spent_s = 0.0
         self._done = 0
         """Number of messages evaluated so far."""
         self._range_end = 0
@@ -146,7 +151,7 @@ class PropertyScan:
             return False
         self._bytes_left -= max(len(data), _GAP_MAX)
         base = self._units[self._done][0]
-        view = memoryview(data)
+        view, began = memoryview(data), self._monotonic() - self._spent_s
         for position, size, _code in units:
             start = position - base
             end = start + size
@@ -161,9 +166,11 @@ class PropertyScan:
                 self.nbytes += size
                 self._is_full = len(self.found) == self._messages_max
             self._done += 1
-            self._is_full |= self.terms >= TERMS_SCANNED_MAX
+            self._spent_s = self._monotonic() - began
+            self._is_full |= self.terms >= TERMS_SCANNED_MAX or self._spent_s * _TERMS_PER_S >= TERMS_SCANNED_MAX
             if self._is_full:
                 break
+        self.terms = max(self.terms, int(self._spent_s * _TERMS_PER_S))
         return True
 
 

@@ -723,9 +723,8 @@ class PullService:
         if self._is_far_behind(UNIT.unpack_from(units)[0]):
             messages_max, bytes_max = min(messages_max, COLD_MESSAGES_MAX), COLD_BYTES_MAX
         raft, segment_bytes = self._raft, self._state.config.group.segment_bytes
-        return PropertyScan(
-            sql92, units, request.offset, messages_max, bytes_max, segment_bytes, raft.log_position, raft.is_intact
-        )
+        context = raft.log_position, raft.is_intact, self._state.env.clock.monotonic
+        return PropertyScan(sql92, units, request.offset, messages_max, bytes_max, segment_bytes, *context)
 
     def _has_match(self, request: PullRequest, sql92: Filter, parked: Parked) -> bool:
         """Return whether a waiting pull should resume, because a new message may match its filter `sql92`.

@@ -322,9 +322,8 @@ class Selector:
     ) -> None:
         units = self._queues.units(selection.topic, selection.queue_id, selection.next_offset, units_scanned(wanted))
         raft, limits = self._state.raft, (messages_max, bytes_max, self._state.config.group.segment_bytes)
-        scan = PropertyScan(
-            wanted, units, selection.next_offset, *limits, raft.log_position, raft.is_intact, selection.own
-        )
+        context = raft.log_position, raft.is_intact, self._state.env.clock.monotonic
+        scan = PropertyScan(wanted, units, selection.next_offset, *limits, *context, selection.own)
         if not scan.run(raft.read_cached) and not scan.found:
             raise DiskNeeded(scan, selection, queue, self._batcher.next_offset(*selection.queue))
         self._add_matches(selection, scan)

@@ -20,6 +20,8 @@ _SEARCHED_MAX: Final = 8
 
 A filter that uses more parses all of the message's properties into a dict.
 """
+_PARSE_SEARCHES: Final = 2
+"""That may take as long as this many searches."""
 
 
 class Filter:
@@ -32,9 +34,9 @@ class Filter:
         parser = Parser(expression)
         condition = parser.parse()
         self._evaluate = condition.evaluate
-        self.size = condition.size
-        self.searches = parser.searches
-        """The number of CONTAINS terms, each of which may examine a whole property slowly."""
+        self.size = max(condition.size, len(parser.names))  # the names in an operand that was dropped are looked up too
+        self.searches = parser.searches + _PARSE_SEARCHES * (len(parser.names) > _SEARCHED_MAX)
+        """The number of CONTAINS terms, each of which may examine a whole property slowly, or their equivalent."""
         self._names = [name.encode() for name in parser.names]
         self._searched = [name + b"\x01" for name in self._names]
         self.ignored_from = parser.ignored_from

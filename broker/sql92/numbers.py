@@ -9,7 +9,7 @@ from typing import Final
 LONG_BITS: Final = 64
 
 _INTEGER = re.compile(r"([+-]?)(?=\d)0*+(\d{0,40})")
-_REAL = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?[fFdD]?", re.ASCII)
+_REAL = re.compile(r"[+-]?(?:\d++(?:\.\d*+)?|\.\d++)(?:[eE][+-]?\d++)?[fFdD]?", re.ASCII)
 _NON_FINITE: Final = {b"NaN": 1, b"Infinity": 1, b"+NaN": 1, b"+Infinity": 1, b"-NaN": 1, b"-Infinity": -1}
 _SHORT: Final = 19
 _JAVA_BLANKS: Final = bytes(range(33))
@@ -37,5 +37,5 @@ def _double(text: bytes) -> float:
     if _REAL.fullmatch(text.decode()) is not None:
         return float(text.rstrip(b"fFdD"))
     if text not in _NON_FINITE:
-        raise ValueError(f"not a number: {text!r}")
+        raise ValueError(f"not a number: {text[:64]!r}")
     return float("inf") * _NON_FINITE[text]

@@ -270,7 +270,7 @@ def _equality_of(left: Kind, right: Kind) -> Test:
 
 
 def _reject_text(_condition: bool, text: bytes) -> bool:
-    raise ValueError(f"RocketMQ cannot compare a condition with the string {text!r}; swap the operands")
+    raise ValueError(f"RocketMQ cannot compare a condition with the string {text[:64]!r}; swap the operands")
 
 
 # --------------------------------------------------------------------------------------------------------------- texts

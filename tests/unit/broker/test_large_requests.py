@@ -33,6 +33,7 @@ from broker.remoting import admin
 from broker.remoting.incremental import Listing
 from broker.service import NOT_LEADER, ignore_result
 from broker.sql92 import numbers
+from broker.sql92.filters import Filter
 from broker.state import reader as message_reader
 from broker.state.groups import DEFAULT_GROUPS
 from broker.state.locks import LOCKS_PER_ENTRY
@@ -672,6 +673,22 @@ async def test_a_pop_filters_only_some_of_many_queues_at_once(tmp_path: Path) ->
                 (await rig.ask("root", pop(WIDE, queueId=-1, exp=LONG_FILTER, expType="SQL92"))).code for _ in range(4)
             ]
         assert codes.count(ResponseCode.SUCCESS) == 1
+
+
+async def test_a_filter_that_is_slower_than_its_estimate_ends_a_pop_and_a_pull_early(tmp_path: Path) -> None:
+    def slowly(*_properties: Any) -> bool:
+        trio.lowlevel.current_clock().jump(0.6 * SLICE_S)
+        return False
+
+    async with with_wide_topic(tmp_path) as rig:
+        for number in range(40):
+            await rig.ok("root", send(WIDE, e=number % 8))
+        await rig.ask("root", pop(WIDE, queueId=9))  # subscribes the group
+        with patch.object(Filter, "matches", side_effect=slowly) as matches:
+            response = await rig.ask("root", pull(WIDE, subscription="a > 1", expressionType="SQL92"))
+            assert response.ext["nextBeginOffset"] == "2"
+            await rig.ask("root", pop(WIDE, queueId=-1, exp="a > 1", expType="SQL92"))
+        assert matches.call_count == 2 + 4 * 2
 
 
 async def test_a_long_property_shortens_a_scan_and_is_parsed_once(tmp_path: Path) -> None:

@@ -240,3 +240,10 @@ def test_nested_ranges_cost_no_more_than_their_length(operator: str) -> None:
 def test_a_long_search_text_counts_towards_the_cost_of_a_filter() -> None:
     assert Filter(f"a CONTAINS '{'0' * 1_600}'").size > 100
     assert terms_of(Filter("a CONTAINS 'b'"), 30_000) > 10 * terms_of(Filter("a STARTSWITH 'b'"), 30_000)
+
+
+def test_every_name_counts_towards_the_cost_of_a_filter_even_in_a_dropped_bound() -> None:
+    names = " OR ".join(f"a{number} = 1" for number in range(500))
+    assert Filter(f"-a BETWEEN 1 AND -({names})").size > 500
+    few, many = (Filter(" OR ".join(f"a{number % count} = 1" for number in range(9))) for count in (8, 9))
+    assert terms_of(many, 30_000) > 2 * terms_of(few, 30_000)
