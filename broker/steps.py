@@ -7,11 +7,10 @@ the value of the `yield`. Any state may change meanwhile. Work that fits into on
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice, pairwise
-from operator import length_hint
+from itertools import islice, pairwise, repeat
 from typing import Any, Final
 
 import trio
@@ -159,10 +158,12 @@ class Stepper:
 
     def each[T](self, items: list[T], call: Callable[[T], None]) -> Steps[None]:
         """Return the steps that call a function with each item. Each begins with a pause."""
-        rest = iter(items)
-        while length_hint(rest):
+        rest = deque(items)
+        del items  # an item that has had its call may keep much memory, such as a response
+        while rest:
             yield None
-            self._failures.request("step").call_each(partial(call, item) for item in self.one_step(rest))
+            due = self.one_step(map(deque.popleft, repeat(rest, len(rest))))
+            self._failures.request("step").call_each(partial(call, item) for item in due)
 
     def once(self, name: Hashable, steps: Steps[None], user: str = "") -> bool:
         """Begin background work, which is never rejected. Return False instead if work of this name is unfinished."""

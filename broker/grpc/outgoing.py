@@ -152,6 +152,12 @@ class MessageEncoder:
         encoded: bytes = self._response.SerializeToString()
         return encoded
 
+    def release(self) -> None:
+        """Free the last message, which may take thirty times the memory of its record. The encoder stays usable."""
+        if self._shared:
+            self._shared = ()
+            del self._response, self._message, self._system, self._digest
+
     def _begin(self, record: Record, properties: dict[str, str], message_id: str, attempt: int, encoding: int) -> None:
         """Start a new message with the fields that the following messages may share."""
         self._response = pb.ReceiveMessageResponse()

@@ -202,6 +202,7 @@ class ReceiveHandler:
     def _reply(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped, has_room: bool) -> int:
         self._leases.note_responding(popped, False)
         messages, withheld = self._encode(rpc, pop, encoder, popped, RESPONSE_BYTES if has_room else 0)
+        encoder.release()
         if withheld and pop.receiver is not None:
             # Once the client has acknowledged a message, nothing would end the lease on those that it has never seen.
             self._leases.withhold(popped, withheld, partial(rpc.resume, self._respond, rpc, pop, encoder))

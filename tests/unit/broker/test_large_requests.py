@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
+from weakref import WeakSet
 
 import msgspec
 import pytest
@@ -628,6 +629,17 @@ async def test_a_message_wakes_costly_polls_in_steps(tmp_path: Path, kind: str) 
                 await rig.ok("root", send(T if kind == "pop" else WIDE, f"a\x01{value}\x02", e=0))
             await wait_until(lambda: all(responses))
         assert {each.code for (each,) in responses} == {ResponseCode.SUCCESS}
+
+
+async def test_work_in_steps_frees_each_item_once_it_is_done(nursery: trio.Nursery) -> None:
+    steps, alive, counts = NodeLoop(slow_clock(), LOG).steps, WeakSet(), []
+    nursery.start_soon(steps.run, lambda: None)
+    await wait_all_tasks_blocked()
+    alive.update(items := [partial(int) for _ in range(20)])
+    steps.for_each(items, lambda _item: counts.append(len(alive)))
+    del items
+    await wait_until(lambda: len(counts) == 20)
+    assert counts[-1] <= 2
 
 
 async def test_a_pull_does_not_wake_behind_all_those_of_another_user(nursery: trio.Nursery) -> None:

@@ -8,6 +8,7 @@ import random
 import zlib
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import lz4.frame
 import pytest
@@ -248,6 +249,19 @@ async def test_a_message_with_a_colliding_tag_is_neither_decompressed_nor_delive
         with at_most_per_pass(1, MessageEncoder, "encode"):
             got = [*await rig.receive(filter_expression=tags), *await rig.receive(filter_expression=tags)]
         assert [each.system_properties.tag for each in got] == ["Aa"]
+
+
+async def test_an_answered_receive_keeps_no_parsed_message(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        assert not await rig.receive()
+        await rig.admin(
+            RequestCode.SEND_MESSAGE_V2, {**send_ext(topic=T), "f": SYSFLAG_COMPRESSED}, zlib.compress(TEXT)
+        )
+        with patch.object(MessageEncoder, "_begin", autospec=True, side_effect=MessageEncoder._begin) as begin:
+            assert len(await rig.receive()) == 1
+        encoder, record = begin.call_args.args[:2]
+        assert not hasattr(encoder, "_response")
+        assert pb.ReceiveMessageResponse.FromString(encoder.encode(record)).message.body == TEXT
 
 
 async def test_a_failed_decompression_ends_the_response(tmp_path: Path) -> None:
