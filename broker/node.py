@@ -248,7 +248,12 @@ class BrokerNode:
         await self.broker.loop.turns.run(end_slice)
 
     async def _take_steps(self) -> None:
-        await self.broker.loop.steps.run(self.router.on_read_done)
+        def end_slice() -> None:
+            # The log's own task appends and applies the proposals, so that a long step and their cost do not add up.
+            self.broker.pop_batcher.flush_if_due()
+            self.broker.loop.flush_responses()
+
+        await self.broker.loop.steps.run(end_slice)
 
     def _start_all(self, nursery: trio.Nursery, tasks: Iterable[Task]) -> None:
         """Start background tasks that are restarted after an exception. The log and its checkpoints are not such."""

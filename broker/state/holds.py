@@ -702,7 +702,9 @@ class Holds:
             # The offsets are read first, because a pop takes messages from there into flight.
             offsets = yield from _by_queue(queue_ids, partial(self._received, group, topic))
             in_flight = {} if can_pin else (yield from self._tables.pop.find_first_in_flight(group, topic))
-            for queue_id, offset in offsets.items():
+            for number, (queue_id, offset) in enumerate(offsets.items(), 1):
+                if not number % (4 * PART_ROWS):
+                    yield from repeat(None, STEPS_AT_ONCE)
                 if offset is not None:
                     offset = min(offset, in_flight.get(queue_id, offset))
                     if queue_id not in first or offset < first[queue_id][0]:

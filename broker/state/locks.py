@@ -112,18 +112,32 @@ class QueueLocks:
         self._propose = propose
         self._monotonic = monotonic
         self._lease_s = lease_s
-        self._holders: PendingTable[LockKey, Holder] = PendingTable()
+        self._table: PendingTable[LockKey, Holder] = PendingTable()
+        self._removed: list[dict[str, dict[LockKey, None]]] = []
+        """The locks of deleted topics and groups, by client, that are still in `_table`, `_owned` and `_gone_at`."""
         self._leases: dict[LockKey, float] = {}
         self._gone_at: dict[LockKey, float] = {}
         """When this node learnt of each committed `Holder.is_gone`, which was after the lock's last renewal."""
-        self.owned: dict[str, OrderedDict[LockKey, Holder]] = {}
-        """The committed locks of each owner. The one that was renewed or changed last comes last."""
+        self._owned: dict[str, OrderedDict[LockKey, Holder]] = {}
         self._keys: dict[str, dict[str, dict[str, dict[LockKey, None]]]] = {}
         """The committed locks by group, topic and client, so that no request scans the whole table."""
         self.shares: KeyedShares[str] = KeyedShares()
         """The committed locks by consumer group."""
         self._live: dict[str, LockKey | None] = {}
         """For a group, the unexpired lock that `is_ordered` last found, or None if it found none."""
+
+    @property
+    def _holders(self) -> PendingTable[LockKey, Holder]:
+        if self._removed:
+            self._finish_removal()
+        return self._table
+
+    @property
+    def owned(self) -> dict[str, OrderedDict[LockKey, Holder]]:
+        """The committed locks of each owner. The one that was renewed or changed last comes last."""
+        if self._removed:
+            self._finish_removal()
+        return self._owned
 
     @property
     def count(self) -> int:
@@ -368,15 +382,20 @@ class QueueLocks:
             self._holders.discard((group, topic, queue_id))
 
     def _remove(self, part: int, names: Collection[str]) -> None:
-        """Remove the locks of groups (`part` 0) or topics (1). They may be too many for `_unindex`."""
-        keys: list[LockKey] = []
+        """Remove the locks of groups (`part` 0) or topics (1). The next step or lookup does most of the work."""
         for group in list(self._keys if part else self._keys.keys() & names):
             for topic in self._keys[group].keys() & names if part else list(self._keys[group]):
-                keys += (own := list(_all_of(self._keys[group][topic])))
-                self.shares.count(group, -len(own))
+                self._removed.append(by_client := self._keys[group][topic])
+                self.shares.count(group, -sum(map(len, by_client.values())))
                 self._live.pop(group, None)
                 _delete(self._keys, group, topic)
-        holders, owned = list(map(self._holders.committed.pop, keys)), self.owned
+        if self._removed:
+            self._cleanup.later(self._finish_removal)
+
+    def _finish_removal(self) -> None:
+        """The locks may be too many for `_unindex`."""
+        keys, self._removed = list(chain.from_iterable(map(_all_of, self._removed))), []
+        holders, owned = list(map(self._table.committed.pop, keys)), self._owned
         owners = list(map(attrgetter("owner"), holders))
         whole = [owner for owner, locks in Counter(owners).items() if locks == len(owned.get(owner, ()))]
         self._cleanup.free(list(map(owned.pop, whole)), 1)
@@ -395,8 +414,8 @@ class QueueLocks:
         return LazyRows.of(self._holders.committed, lambda key, holder: [*key, *holder.fields])
 
     def restore(self, snapshot: list[LockRow] | None) -> None:
-        self._holders, self.shares = PendingTable(), KeyedShares()
-        self._leases, self._gone_at, self.owned, self._keys, self._live = {}, {}, {}, {}, {}
+        self._table, self._removed, self.shares = PendingTable(), [], KeyedShares()
+        self._leases, self._gone_at, self._owned, self._keys, self._live = {}, {}, {}, {}, {}
         for group, topic, queue_id, *holder in snapshot or ():
             self._holders.committed[group, topic, queue_id] = Holder(*holder)
             self._index((group, topic, queue_id))

@@ -91,6 +91,10 @@ class Cleanup:
         self.for_each: Callable[[range, Callable[[int], Any]], object] = lambda items, call: list(map(call, items))
         """Makes a call for each number. A broker spreads the calls over many passes of its event loop."""
 
+    def later(self, call: Callable[[], None]) -> None:
+        """Call a function in a later pass, and perhaps again. `for_each` would make a single call at once."""
+        self.for_each(range(2), lambda _number: call())
+
     def free[T](self, removed: list[T], at_once: int, forget: Callable[[T], object] = nothing) -> None:
         """Release the items of a list, `at_once` in each call, after passing each to `forget`."""
 

@@ -231,7 +231,7 @@ class TaskReaders:
             self._credits.pop(topic, None)
             self._uncount(topic)
 
-    def _keep_unchecked(self, topic: str, ends: dict[int, int]) -> None:
+    def _keep_unchecked(self, topic: str, ends: Mapping[int, int]) -> None:
         if left := {at: end for at, end in ends.items() if self.checked_to(topic, at) < end}:
             self.unchecked[topic] = left
 
@@ -373,9 +373,10 @@ def _begun(starts: Mapping[int, int], pops: Mapping[int, Window], windows: Mappi
             yield at, start, row.window.end, row.window.unfinished
 
 
-def _slowest(rows: list[Mapping[int, int]]) -> dict[int, int]:
+def _slowest(rows: list[Mapping[int, int]]) -> Mapping[int, int]:
     """Return the lowest offset of each queue in which every group has one."""
     lows, *others = sorted(rows, key=len) or [{}]
     for row in others:
         lows = {at: offset if (offset := row.get(at, BEGUN)) < low else low for at, low in lows.items()}
-    return {at: low for at, low in lows.items() if low >= 0}  # a marker is no offset
+    has_markers = min(lows.values(), default=0) < 0
+    return {at: low for at, low in lows.items() if low >= 0} if has_markers else lows

@@ -217,10 +217,12 @@ class QueueTable:
 
     def min_offsets(self, topic: str) -> dict[int, int]:
         """Return the minimum offsets of all of a topic's queues, faster than by a lookup of each."""
-        queues = self._topics.get(topic, {})
-        for queue in [each for each in queues.values() if each.settled_to < self.trimmed_to]:
-            self._settle(queue)
-        return {queue_id: queue.min_offset for queue_id, queue in queues.items()}
+        lows = {}
+        for queue_id, queue in self._topics.get(topic, {}).items():
+            if queue.settled_to < self.trimmed_to:
+                self._settle(queue)
+            lows[queue_id] = queue.min_offset
+        return lows
 
     def max_offsets(self, topic: str) -> dict[int, int]:
         return {queue_id: queue.max_offset for queue_id, queue in self._topics.get(topic, {}).items()}

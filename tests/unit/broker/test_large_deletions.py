@@ -157,6 +157,9 @@ async def test_a_deletion_removes_many_locks_with_little_work_for_each(part: int
     assert locks.is_ordered("g")
     with lines_per_pass() as lines:
         locks._remove(part, {name})
+    assert max(lines) < 100
+    with lines_per_pass() as lines:
+        assert locks.holder("g", queues[0]) is None
     assert max(lines) < 8 * len(queues)
     assert (locks.count, locks.shares.total, list(locks.owned)) == (1, 1, ["other owner"])
     assert (locks.queues_of("g", "c"), locks.queues_of("h", "c")) == ([], [kept])
