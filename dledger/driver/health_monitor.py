@@ -34,8 +34,8 @@ BUSY_CPU_SHARE = 0.25
 BUSY_BYTES_PER_SECOND = 2_000_000
 """A member is busy for BUSY_FOR_SECONDS after a round in which its CPU usage or its log's growth was this high."""
 WRITE_BYTES = 1024 * 1024
-"""A larger write counts with its time for this many bytes. An overloaded leader writes its whole backlog at once, and
-would otherwise seem slower than followers with the same disks."""
+"""A larger write counts with its time for this many bytes, or for one entry if that is more. An overloaded leader
+writes its whole backlog at once, and would otherwise seem slower than followers with the same disks."""
 STALLED_ROUNDS = 5
 """A leader resigns if entries have waited this many rounds without any commit, and for two election timeouts."""
 SUBSTITUTE_ROUNDS = 3
@@ -137,7 +137,8 @@ class HealthMonitor:
         now = self._clock.monotonic()
         self._loop.samples.append(max(0.0, now - due))
         if store.written_index != written_index:
-            self._write.samples.append(store.last_write_seconds / max(1, store.last_write_bytes / WRITE_BYTES))
+            parts = max(1, min(store.last_write_bytes / WRITE_BYTES, store.last_write_entries))
+            self._write.samples.append(store.last_write_seconds / parts)
         if counters["syncs"] != syncs:
             self._sync.samples.append(self._metrics.fsync.last)
         return now

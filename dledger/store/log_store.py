@@ -176,7 +176,7 @@ class LogStore(LogReader):
         """Whether a recent write took longer than 50 ms, so that `write_in_thread` should be used instead of
         `write`."""
         self._fast_writes = 0
-        self.last_write_seconds, self.last_write_bytes = 0.0, 0
+        self.last_write_seconds, self.last_write_bytes, self.last_write_entries = 0.0, 0, 0
 
     @classmethod
     async def open(
@@ -252,7 +252,7 @@ class LogStore(LogReader):
                 self._write_failed(error)
                 break
             self.last_write_seconds = took = clock() - started
-            self.last_write_bytes = unwritten[count - 1].end - first.position
+            self.last_write_bytes, self.last_write_entries = unwritten[count - 1].end - first.position, count
             if took > SLOW_WRITE_SECONDS:
                 self.is_slow, self._fast_writes = True, 0
             self._is_write_full = False
@@ -285,7 +285,7 @@ class LogStore(LogReader):
                     self._write_failed(error)
                     break
                 took = self.last_write_seconds = self._monotonic() - started
-                self.last_write_bytes = sum(map(len, parts))
+                self.last_write_bytes, self.last_write_entries = sum(map(len, parts)), len(parts)
                 self._fast_writes = self._fast_writes + 1 if took <= SLOW_WRITE_SECONDS else 0
                 if self._fast_writes >= FAST_WRITES_TO_TRUST:
                     self.is_slow, self._fast_writes = False, 0

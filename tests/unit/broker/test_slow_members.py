@@ -56,12 +56,12 @@ async def test_a_leader_without_space_hands_over_although_all_followers_are_slow
         await wait_until(lambda: group.leader_id in followers)
 
 
-@pytest.mark.parametrize(("nbytes", "seconds"), [(100, 0.2), (WRITE_BYTES, 0.2), (40 * WRITE_BYTES, 0.005)])
-async def test_a_write_of_a_whole_backlog_does_not_make_a_disk_seem_slow(tmp_path, nbytes, seconds):
+@pytest.mark.parametrize(("mib", "entries", "seconds"), [(1, 99, 0.2), (4, 1, 0.2), (40, 10, 0.02), (40, 99, 0.005)])
+async def test_a_write_of_a_whole_backlog_does_not_make_a_disk_seem_slow(tmp_path, mib, entries, seconds):
     async with cluster_of(1, tmp_path) as (cluster, _client):
         driver = cluster.nodes["n0"].group._driver
-        store = SimpleNamespace(written_index=0, last_write_seconds=0.2, last_write_bytes=nbytes)
-        store.is_slow, store.position_end = True, 0
+        store = SimpleNamespace(written_index=0, last_write_seconds=0.2, last_write_bytes=mib * WRITE_BYTES)
+        store.last_write_entries, store.is_slow, store.position_end = entries, True, 0
         with patch.object(driver._health, "_store", store):
             while driver.peers.health.write is None:
                 store.written_index += 1
