@@ -16,9 +16,9 @@ from broker.consume.offsets import validate_queue
 from broker.consume.pop_waits import PopWaits
 from broker.consume.subscribers import Subscribers
 from broker.peer_versions import LOCK_FENCES_SINCE, WINDOWS_SINCE
-from broker.service import OUTCOME_UNKNOWN, Callback, Caller, ErrorCode, Failure, ignore_result
+from broker.service import OUTCOME_UNKNOWN, Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
-from broker.shares import Shares, user_of
+from broker.shares import Shares, text_bytes, user_of
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
@@ -65,6 +65,8 @@ class Locks(NamedTuple):
 
 _DEPARTURES_MAX: Final = 4 * CONNECTION_GROUPS
 """A paused heartbeat ends after this many departures. No client leaves more groups than it can be in."""
+_UNLOCK_BYTES, _UNLOCKING_BYTES_MAX = 1_024, 4 * 1024 * 1024
+"""What the release of a departed client's locks keeps, and all of them. They wait among the log's confirmations."""
 _NAME_CHARS_MAX: Final = max(NAME_CHARS, CLIENT_ID_CHARS)
 Departures = set[tuple[str, str, str]]
 """(client id, role, group) for each group that a client has left while a heartbeat on its connection was paused."""
@@ -83,6 +85,7 @@ class GroupService:
         self._log = log
         self._creating: set[str] = set()
         self._creators = Shares()
+        self._unlocking = Shares()
         self._departures: dict[Caller, dict[int, Departures]] = {}
         self._unnotified: set[str] = set()
         self.clients = ClientTable(state.config.client_expiry_s, self._notify_members, state.tables.cleanup)
@@ -305,18 +308,31 @@ class GroupService:
         if consumer_group:
             # Otherwise a waiting pop would take messages for a client that is about to exit.
             self._pop_waits.end_of(consumer_group, caller)
-            # Queue behind the client's earlier lock requests, which wait for leader confirmation.
-            principal, unlock = caller.principal, partial(self._unlock_all, caller, consumer_group, client_id, fence)
-            self._state.raft.read_index(lambda _: self._state.turns.take(principal, lambda _: unlock()))
+            self._unlock_all(caller, consumer_group, client_id, fence)
 
     def _unlock_all(self, caller: Caller, group: str, client_id: str, fence: Fence) -> None:
         """Release all locks of a client that leaves its consumer group. Has an effect only on the leader.
 
         The broker cannot rely on the client to unlock its queues. The unlock request may be lost, and RocketMQ's C++
-        client can omit a queue from it.
+        client can omit a queue from it. If its user has too many requests waiting, the locks are left to expire.
         """
-        if queues := self._state.locks.queues_of(group, client_id):
-            self._state.steps.start(caller, self._release(group, client_id, queues, fence), ignore_result, len(queues))
+        state, principal, user = self._state, caller.principal, user_of(caller.principal)
+        nbytes = _UNLOCK_BYTES + sum(map(text_bytes, (group, client_id, fence.session)))
+        if nbytes > self._unlocking.room(user, _UNLOCKING_BYTES_MAX):
+            return
+
+        def unlock(problem: object) -> None:
+            if problem is None and (queues := state.locks.queues_of(group, client_id)):
+                state.steps.start(caller, self._release(group, client_id, queues, fence), end, len(queues))
+            else:
+                end(None)
+
+        def end(_failure: Failure | None) -> None:
+            self._unlocking.add(user, -nbytes)
+
+        self._unlocking.add(user, nbytes)
+        # Queue behind the client's earlier lock requests, which wait for leader confirmation.
+        state.raft.read_index(lambda problem: unlock(problem) if problem else state.turns.take(principal, unlock))
 
     def may_notify(self, group: ConsumerGroup) -> bool:
         """Return whether the group's members share its queues, and the settings allow telling them to rebalance."""

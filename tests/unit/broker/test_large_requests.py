@@ -21,6 +21,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from broker.access import catalog
+from broker.consume.clients import Session
 from broker.consume.filters import PropertyScan
 from broker.consume.long_poll import LongPollTable, Parked
 from broker.consume.pop_waits import Waiting
@@ -37,7 +38,7 @@ from broker.sql92 import numbers
 from broker.sql92.filters import Filter
 from broker.state import reader as message_reader
 from broker.state.groups import DEFAULT_GROUPS
-from broker.state.locks import LOCKS_PER_ENTRY
+from broker.state.locks import LOCKS_PER_ENTRY, Fence
 from broker.state.table import materialized
 from broker.steps import PART_CALLS, PART_ROWS, PAUSED_ROWS_MAX, SLICE_S
 from broker.storage.records import find_property
@@ -307,6 +308,24 @@ async def test_a_client_that_leaves_releases_its_locks_in_steps(tmp_path: Path) 
         with at_most_per_pass(PART_ROWS, table := rig.broker().state.locks, "is_current"):
             await rig.ok("root", Request(Code.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": G}))
             await wait_until(lambda: not table.count)
+
+
+@pytest.mark.parametrize("session", ["", "s" * 100_000], ids=["small", "large"])
+async def test_the_departures_that_wait_to_release_locks_have_a_share(tmp_path: Path, session: str) -> None:
+    async with secured(tmp_path) as rig:
+        broker, waiting = rig.broker(), []
+        with patch.object(type(broker.raft), "read_index", lambda _raft, done: waiting.append(done)):
+            for user in ["careless"] * 5_000 + ["other"]:
+                before, caller = len(waiting), Session("c")
+                caller.principal = Principal(user, "")
+                broker.consumers.unregister(caller, "c", "", G, Fence(session))
+        assert before + 1 == len(waiting) < (50 if session else 5_000)
+        with patch.object(broker.state.locks, "queues_of") as queues_of:
+            waiting.pop()("too many reads wait")
+            with patch.object(broker.loop.turns, "take", lambda _principal, serve: serve(BUSY)):
+                for done in waiting:
+                    done(None)
+        assert not queues_of.called and not broker.consumers._unlocking.total
 
 
 @pytest.mark.parametrize(
