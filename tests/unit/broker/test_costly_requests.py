@@ -24,7 +24,7 @@ from broker.storage.records import decode_record
 from broker.transactions.checkback_sender import CheckBackSender
 from broker.transactions.resolve import Decision
 from dledger.group import RaftGroup
-from quorate._limits import CONNECTION_GROUPS, GRPC_CLIENT_TOPICS, GRPC_SEND_MESSAGES, REQUEST_RIGHTS
+from quorate._limits import CONNECTION_GROUPS, GRPC_CLIENT_TOPICS, GRPC_SEND_MESSAGES, OBJECT_MEMBERS, REQUEST_RIGHTS
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
@@ -86,7 +86,7 @@ REQUESTS = {
         OK,
     ),
     "a list as a name": (lambda: groups({"groupName": [{"k": 1}] * 10_000}), DENIED),
-    "a list of groups with many attributes": (lambda: groups(*[attributes(10_000)] * 12), OK),
+    "a list of groups with many attributes": (lambda: groups(*[attributes(OBJECT_MEMBERS)] * 14), OK),
     "a listed group with too many attributes": (lambda: groups(attributes(120_000)), MALFORMED),
     "a group with too many attributes": (
         lambda: Request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=attributes(90_000)),
